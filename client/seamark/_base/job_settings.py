@@ -196,11 +196,6 @@ EXCLUDE_OUTPUTS: JobSetting[list[str]] = _declare(
     "SEAMARK_EXCLUDE_OUTPUTS", Several(":"), [],
     "The values of `--exclude-output`, separated by colons.",
     "guide/files.md#on-a-new-machine")
-SAME_RUN = _declare(
-    "SEAMARK_SAME_RUN", Switch(), False,
-    "Resumes a run that would be refused, because its fingerprint differs although no file was edited, or because an "
-    "edit asks for an older checkpoint of the script.",
-    "train/same-run.md#the-fingerprint")
 OWN_FILES = _declare(
     "SEAMARK_OWN_FILES", Switch(), False,
     "Says that no other job writes the files that the run has created. A resume then takes them back to its step.",

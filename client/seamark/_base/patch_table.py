@@ -52,6 +52,8 @@ _LIGHTNING = "lightning.pytorch"
 PERMANENT = (
     Patch("importlib.machinery.SourceFileLoader.path_stats", "_base/source_files.py", When.WORKER,
           "Detect ranks that run different versions of a file."),
+    Patch("io.open_code importlib.machinery.SourceFileLoader.path_stats sys.meta_path", "_base/kept_sources.py",
+          When.WORKER, "In a restart after an edit, run the code with which the job began."),
     Patch("os.{execv,execve}", "_base/own_descriptor.py", When.WORKER,
           "Keep access to the snapshot memory across `exec`."),
     Patch("pdb.Pdb.onecmd", "_base/debuggers.py", When.WORKER,
@@ -81,6 +83,8 @@ PERMANENT = (
     Patch("torch.{save,load} safetensors.torch.{save_file,load_file} safetensors.numpy.save_file",
           "_auto/hooks/file_hooks.py", When.AUTO,
           "Protect checkpoints, request a snapshot after a save, and give repeated code the version it first loaded."),
+    Patch("pyarrow.parquet.core.read_table numpy.lib._datasource.open", "_auto/hooks/native_hooks.py", When.AUTO,
+          "Notice the data files that the script reads."),
     Patch("sqlite3.connect h5py.File.__init__ pyarrow.parquet.core.ParquetWriter.__init__",
           "_auto/hooks/native_hooks.py", When.AUTO,
           "Find the databases, HDF5 files and Parquet files that the script changes or rewrites."),

@@ -15,6 +15,7 @@ import os
 from collections.abc import Mapping
 from typing import Any
 
+from . import kept_sources
 from .patching import patch
 
 LOG = "SEAMARK_SOURCE_LOG"
@@ -70,13 +71,15 @@ class SourceFiles:
                 file.write(line)
 
     def _imported(self, module: str, path: str) -> None:
-        if not is_users_module(module, path):
+        if _is_installed(module, path) or "/torchinductor" in path:
             return
         name = os.path.normpath(path)
         if self._directory:
             name = name.removeprefix(self._directory + os.sep)
-        with contextlib.suppress(OSError), open(path, "rb") as file:
-            self.add(name, file.read())
+        with contextlib.suppress(OSError):
+            content = kept_sources.read(path)
+            if is_users_module(module, path):
+                self.add(name, content)
 
 
 SOURCE_FILES = SourceFiles()
@@ -87,9 +90,12 @@ def is_users_module(module: str, path: str) -> bool:
 
     False for the standard library, Seamark, installed packages, and generated files loaded under another name.
     """
-    if "-packages/" in path or path.startswith(STANDARD_LIBRARY) or module.partition(".")[0] in SEAMARK:
-        return False
-    return path.removesuffix(".py").removesuffix("/__init__").endswith("/" + module.replace(".", "/"))
+    stem = path.removesuffix(".py").removesuffix("/__init__")
+    return not _is_installed(module, path) and stem.endswith("/" + module.replace(".", "/"))
+
+
+def _is_installed(module: str, path: str) -> bool:
+    return "-packages/" in path or path.startswith(STANDARD_LIBRARY) or module.partition(".")[0] in SEAMARK
 
 
 def read_log(content: bytes) -> tuple[dict[str, str], list[str]]:

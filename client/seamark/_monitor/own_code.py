@@ -7,6 +7,7 @@ import os
 import sys
 from collections.abc import Callable
 
+from seamark._base import kept_sources
 from seamark._base.code_copy import CodeCopy, import_from, search_path
 from seamark._base.source_files import SOURCE_FILES
 
@@ -29,6 +30,7 @@ class OwnCode:
         if self._place:
             return
         self._place = os.path.join(directory, "code")
+        os.environ.setdefault(kept_sources.DIRECTORY, os.path.join(directory, "kept"))
         try:
             copy = CodeCopy({})
             copy.write(self._place)
@@ -51,4 +53,5 @@ class OwnCode:
 
     def begin_child(self) -> None:
         """Starts tracking the user's source files in a newly forked child."""
+        kept_sources.begin(self._directory)
         SOURCE_FILES.begin(self._directory)

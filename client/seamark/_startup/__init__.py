@@ -1,1 +1,1 @@
-"""With ``--auto-resume``, this directory is in the ``PYTHONPATH`` of the programs that a worker starts."""
+"""With ``--auto-resume`` or after an edit, this directory is in the ``PYTHONPATH`` of the programs of a worker."""

@@ -1,5 +1,7 @@
 """Python imports this module when it starts. It brings ``--auto-resume`` into a program that may become a rank.
 
+In a restart after an edit, it also gives the program the job's copies of the edited files.
+
 That program may run in any Python, also in an old one, or in one that lacks the packages which Seamark needs.
 """
 
@@ -43,7 +45,11 @@ if __name__ == "sitecustomize":
         try:
             if "SEAMARK_VERIFY_RUN" in os.environ:
                 importlib.import_module("seamark._verifying.installing").install_below_command()
-            if "SEAMARK_WORKER" in os.environ and "SEAMARK_AUTO_RESUME" in os.environ:
+            has_hooks = "SEAMARK_WORKER" in os.environ and "SEAMARK_AUTO_RESUME" in os.environ
+            # Without hooks, Python reads a script by itself, and that needs the modules of its own version.
+            if "SEAMARK_EDITED_SOURCES" in os.environ and (has_hooks or sys.argv[0] in ("-c", "-m")):
+                importlib.import_module("seamark._base.kept_sources").serve(is_quiet=sys.argv[0] == "-c")
+            if has_hooks:
                 importlib.import_module("seamark._auto.install.launched_programs").install()
         except Exception as error:
             sys.meta_path.insert(0, _TellAtTorch(error))

@@ -1,4 +1,4 @@
-"""Collects what this process knows against a resume: losses, obstacles and edits. Any thread may call its functions.
+"""Collects what this process knows against a resume: losses and obstacles. Any thread may call its functions.
 
 A loss changes the training even if the repeated steps don't show it. A variable without its saved value may be
 harmless, and belongs to ``SUSPECTS`` instead.
@@ -13,7 +13,6 @@ from seamark._base.ladder import Obstacle
 
 _lost: list[str] = []
 _obstacles: list[Obstacle] = []
-_edits: list[str] = []
 _listener: Callable[[], Callable[[Obstacle], None] | None] | None = None
 
 
@@ -60,14 +59,3 @@ def forget_obstacles() -> None:
     global _listener
     _listener = None
     _obstacles.clear()
-
-
-def note_edit(what: str) -> None:
-    """Notes that ``what``, such as "train.py" or "the variable LR", has changed since the state was saved."""
-    if what not in _edits:
-        _edits.append(what)
-
-
-def known_edits() -> tuple[str, ...]:
-    """Returns what the user has changed since the state was saved."""
-    return tuple(_edits)

@@ -15,7 +15,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any, Literal
 
-from seamark._base import source_files
+from seamark._base import kept_sources, source_files
 from seamark._base.urls import absolute, is_url
 from seamark._verifying.records import ProbePlan, RunFiles, Stop
 
@@ -65,6 +65,7 @@ class FileGuard:
         """Installs an audit hook that checks this process's file writes."""
         sys.dont_write_bytecode = True
         os.environ.pop(source_files.LOG, None)
+        os.environ.pop(kept_sources.DIRECTORY, None)
         sys.addaudithook(self._audit)
 
     def _audit(self, event: str, arguments: tuple[Any, ...]) -> None:

@@ -223,17 +223,12 @@ def test_several_runs_in_the_place_are_listed(home):
     assert len(re.findall(r"_seamark-\w{8} \(step \d\)", home.text)) == 2
 
 
-def test_an_ignored_edit_names_the_option(home):
-    assert [home.run(kill_at=IN_SECOND_EPOCH), home.run(lr=0.5)] == [KILLED, 0]
-    assert re.search(r"lr is 0.02, not 0.5;.*, run the command with --resume-from _seamark-", home.text)
-
-
 def test_edited_constants_stay_and_results_of_earlier_weights_are_restored(home):
     assert home.run(kill_at=IN_SECOND_EPOCH) == KILLED
     step = home.saved_step()
     home.script.write_text(SCRIPT.replace("table.csv", "mended.csv"))
     # The second start finds the sources of the first, but a snapshot from before the edit.
-    assert [home.run(gain=0.0, kill_at=1), home.run(gain=0.0)] == [KILLED, 0]
+    assert [home.run(gain=0.0, kill_at=1), home.run(gain=0.0, options={"ACCEPT_DIFFERENCE": 1})] == [KILLED, 0]
     rows = [line.split(",") for name in ("table", "mended") for line in read(home.path, f"out/{name}.csv").split()]
     assert [float(loss) == 0 for _, loss, _ in rows] == [False] * step + [True] * (12 - step)
     assert len({first for _, _, first in rows[4:8]}) == 1
@@ -245,7 +240,7 @@ def test_a_checkpoint_that_an_edit_names_is_not_hidden(home, load):
     is_older = load == "out/0.pt"
     assert home.run(load=load, kill_at=3) == (ABORTED if is_older else KILLED)
     assert re.search(f"the edited script loads {load}.*, run the command with --from-scratch\n", home.text)
-    assert home.run(load=load, options={"SAME_RUN": 1} if is_older else {}) == 0, home.text
+    assert home.run(load=load, options={"ACCEPT_DIFFERENCE": 1} if is_older else {}) == 0, home.text
     assert len(home.rates()) == 12
 
 

@@ -12,7 +12,7 @@ SCRIPT = """\
 import ctypes, os, signal, torch
 from parts import build, finish, update
 from seamark._base import ladder
-from seamark._state.known_losses import note_edit, note_obstacle
+from seamark._state.known_losses import note_obstacle
 from seamark._storage.disk.disk_storage import wait_for_writes
 
 libc = ctypes.CDLL(None)
@@ -172,10 +172,13 @@ def test_the_last_rung_keeps_the_state_for_the_option(trial, out, script):
 
 
 def test_a_difference_after_an_edit_stops_and_is_not_held_against_the_run(trial, out, script):
-    write(script, "if os.environ.get('EDITED'): note_edit('train.py'); libc.srand48(2)", step="libc.srand48(1)")
+    write(script, "if os.environ.get('EDITED'): libc.srand48(2)", step="libc.srand48(1)")
     assert trial(out, script, kill_at=AFTER_STEP_15) == KILLED
-    assert trial(out, script, variables={"EDITED": "1"}) == ABORTED, read(out)
-    assert "after a change of train.py" in read(out)
+    assert trial(out, script, ends_job=True) == 0
+    for _ in range(2):
+        assert trial(out, script, variables={"EDITED": "1"}) == ABORTED, read(out)
+        assert trial(out, script, ends_job=True) == 0
+    assert "after a change of the environment variable EDITED" in read(out)
     assert trial(out, script) == 0, read(out)
     assert not falls(out)
     check_like_plain_python(trial, out, script)

@@ -21,7 +21,7 @@ def submitted(*assignments: str, **environ: str) -> dict[str, str]:
     return worker_environment(environ, assignments, role="", virtual_local_rank=False)
 
 
-@pytest.mark.parametrize("setting", ["SAVE_EVERY=soon", "KEPT_SAVES=0", "HOST_TIMEOUT=0", "SAME_RUN=maybe"])
+@pytest.mark.parametrize("setting", ["SAVE_EVERY=soon", "KEPT_SAVES=0", "HOST_TIMEOUT=0", "ACCEPT_DIFFERENCE=maybe"])
 def test_an_invalid_value_is_refused_before_a_rank_starts(setting):
     with pytest.raises(click.UsageError, match=f"SEAMARK_{setting} is not .*: set it to"):
         submitted(f"SEAMARK_{setting}")

@@ -40,7 +40,8 @@ def leave_alone(reason: str, *, is_trainer: bool = True) -> None:
         raise refusal
     tell_unprotected(f"this training runs without auto-resume, because {reason}")
     if run:
-        run.leave_unprotected()
+        # A trainer loads its checkpoint later.
+        run.leave_unprotected(may_still_resume=is_trainer)
 
 
 def tell_of_updates(place: str, why: str) -> None:

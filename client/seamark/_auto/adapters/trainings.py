@@ -7,65 +7,37 @@ import math
 import os
 import time
 from collections.abc import Iterable, Mapping
-from typing import Any
-
-import torch
-from torch import nn
 
 from seamark._auto.adapters import user_changes
 from seamark._auto.adapters.attaching import Unsupported
+from seamark._auto.adapters.experiments import Experiment, edits_since
 from seamark._auto.adapters.leaks import escape_leak
 from seamark._auto.adapters.one_name import paths_in_script, rename_in_script
+from seamark._auto.adapters.same_code import FAILED, check_code
 from seamark._auto.adapters.trainer_record import TrainerRecord, chosen_directory
 from seamark._auto.files import spelling
 from seamark._auto.hooks import compiling, loggers
 from seamark._auto.phases import stage_of_loop
 from seamark._auto.record import directory, finished, names
 from seamark._auto.record.events import RESUMED, DamagedRecord, Note, TrainingStarted, only, read_events
-from seamark._auto.record.fingerprint import OF_TRIAL, WEIGHTS, RunFingerprint, RunVerdict, judge
 from seamark._auto.record.parent import state_directory
-from seamark._auto.run.script_run import RANKS, UNPROTECTED, ScriptRun, current_run
+from seamark._auto.record.restarts import UNPROTECTED
+from seamark._auto.run.script_run import RANKS, ScriptRun, current_run
 from seamark._auto.sync.dispatch import dispatch_outputs
 from seamark._auto.sync.of_run import TRAVELS
 from seamark._base import urls
-from seamark._base.aborts import RunRefused
+from seamark._base.aborts import OtherExperiment
 from seamark._base.environment import CHECKPOINT_DIR, RESUME_FROM
-from seamark._base.job_settings import SAME_RUN
+from seamark._base.job_settings import ACCEPT_DIFFERENCE
 from seamark._base.shortening import run_with
 from seamark._base.shown_paths import shown_path
 from seamark._engine.pacing import Failures
 from seamark._engine.training_run import TrainingRun, explained
 from seamark._protocol.messages.advice import STOPPED_RUN
-from seamark._state.loaders.batch_digest import digest_of_batch
 from seamark._state.schema import Metadata, PackedState, entries
 from seamark._state.tracked_state import TrackedState
-from seamark._torch.group import barrier, gather, of_rank, own_rank, world_size
+from seamark._torch.group import barrier, gather, of_rank, own_rank
 from seamark._worker.connection.notices import some, tell_user
-
-SAMPLED_WEIGHTS = 4
-FAILED = 1
-"""The exit code of a rank that asks for a restart."""
-
-
-def describe(
-    script: ScriptRun, objects: Mapping[str, Any], settings: Mapping[str, str], loaders: Mapping[str, Any]
-) -> dict[str, str]:
-    """Computes ``RunFingerprint.built`` before the first step. Tensor shapes are checked separately, on restore."""
-    built = {OF_TRIAL + name: repr(value) for name, value in loggers.parameters_of_trial().items()}
-    models = [thing for thing in objects.values() if isinstance(thing, nn.Module)]
-    optimizers = [thing for thing in objects.values() if isinstance(thing, torch.optim.Optimizer)]
-    # A checkpoint or an earlier training has made these, and need not do so bit for bit again.
-    if script.outputs.own_checkpoints or any(optimizer.state for optimizer in optimizers):
-        return built
-    layers = (layer for model in models for layer in model.modules() if type(layer).__module__.startswith("torch.nn."))
-    built["the settings of the layers"] = f"#{names.checksum([layer.extra_repr() for layer in layers])}"
-    for name, loader in loaders.items():
-        with contextlib.suppress(Exception):  # a stream has no length
-            built[f"the length of {name}"] = str(len(loader))
-    if script.position.stage <= stage_of_loop(0):
-        weights = [weight for model in models for weight in model.parameters() if weight.ndim > 1]
-        built[WEIGHTS] = f"#{digest_of_batch(weights[:: -1 - len(weights) // SAMPLED_WEIGHTS])}"
-    return built | dict(settings)
 
 
 def name_protected(what: str) -> None:
@@ -178,37 +150,30 @@ class RecordedTraining(TrainerRecord):
             state.state.settings.first = {}
         if not has_state and not run.descent.is_behind:
             self._restart_for_own_checkpoint()
-        sources = script.sources
-        now = RunFingerprint(
-            dict(built), dict(sources.checksums), sources.variables(), world_size(), sorted(sources.mentions)
-        )
+        check_code(script, self._saved)
+        experiment = Experiment(script, built)
+        now = experiment.fingerprint
         # Any setup may start from a parent.
         is_judged = (has_state or run.descent.is_replay) and own_rank() == 0 and not self._is_of_parent
         before = saved = self._event.fingerprint if is_judged else None
         if script.parent and self._is_of_parent:
             before = script.parent.loops[self._event.number].fingerprint
         self._fingerprints = before, now
-        verdict = judge(saved, now) if saved else RunVerdict(False, "")
-        verdict, is_edited = of_rank(0, (verdict, script.edits.has_any))
+        is_restart = self._saved is not None and self._saved.job == self._record.job
+        differences = experiment.differences(saved, is_restart=is_restart) if saved else []
+        differences, is_edited = of_rank(0, (differences, script.edits.has_any))
         self.is_edited = is_edited or self._is_of_parent
         if state.variables:
             state.variables.keeps_constants = self.is_edited
-        if verdict.is_other_run and not SAME_RUN.read():
-            raise RunRefused(
-                f"the state in {self.directory} belongs to another run, because these differ: {verdict.text}. The "
-                f"state is kept. To resume it, undo that difference, or set {SAME_RUN}=1 if it is harmless. To start "
-                "again, use --from-scratch, which deletes that state, or another --checkpoint-dir. To start a new run "
-                f"from that state{run_with(self.options_to_change)}",
-                self.options_to_change,
-            )
+        if differences and not ACCEPT_DIFFERENCE.read():
+            finding = f"the state in {shown_path(self.directory)} belongs to another experiment, because these differ"
+            raise OtherExperiment.because(f"{finding}: {some(differences, ', ')}", self.options_to_change)
         if has_state and run.continues_earlier_run and self.is_last_saved and not self._is_of_parent:
             user_changes.check_own_checkpoints(script, self.directory, run.step, stage_of_loop(self._event.number))
-        if own_rank() == 0 and verdict.text:
-            tell_user("the run resumes, although these differ: " * verdict.is_other_run + verdict.text)
         if own_rank() == 0 and self.is_last_saved:
             script.record_parent()
             user_changes.name_skipped_steps(script, run.step)
-        if saved and not verdict.text:
+        if saved and not differences and not script.edits.is_new:
             now.built = saved.built | now.built
         self._record_fingerprint(now)
         if script.notes.get(UNPROTECTED):
@@ -243,6 +208,10 @@ class RecordedTraining(TrainerRecord):
     def has_loaded_later_files(self) -> bool:
         """Whether the code before the loop has loaded a file that the run has written after that code first ran."""
         return bool(self._script.outputs.own_checkpoints)
+
+    def edits_since(self, saved_at: float) -> list[str]:
+        """Names the files and variables that the user has changed since an earlier job saved its state."""
+        return edits_since(self._script, self._event.number, saved_at)
 
     def take_back_attempt(self) -> None:
         """Takes back what the steps of this attempt have done to the script's files."""

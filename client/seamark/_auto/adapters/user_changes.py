@@ -10,12 +10,12 @@ from collections.abc import Mapping
 
 from seamark._auto.files.edits import NAMED
 from seamark._auto.record import directory
-from seamark._auto.record.fingerprint import WEIGHTS, RunFingerprint, differing
+from seamark._auto.record.fingerprint import LENGTH, SEED, WEIGHTS, RunFingerprint, differing, edits_between
 from seamark._auto.record.parent import Parent
 from seamark._auto.run.script_run import ScriptRun
 from seamark._base.aborts import RunRefused
 from seamark._base.environment import RESUME_STEP, SKIP_STEPS
-from seamark._base.job_settings import SAME_RUN
+from seamark._base.job_settings import ACCEPT_DIFFERENCE
 from seamark._base.shortening import listed, run_with
 from seamark._base.shown_paths import shown_path
 from seamark._base.step_ranges import parse_step_ranges
@@ -27,8 +27,6 @@ from seamark._torch.group import decide, own_rank
 from seamark._worker.connection.notices import some, tell_user
 from seamark._worker.errors.suspects import SUSPECTS
 
-LENGTH = "the length of "
-"""Begins the entries of ``RunFingerprint.built`` that have the lengths of the loaders."""
 SKIPPED = "skipped steps"
 """The name of the `Note` with the value of ``--skip-steps`` that the user has been told about."""
 
@@ -49,10 +47,10 @@ def check_own_checkpoints(run: ScriptRun, place: str, step: int, stage: int) -> 
         cures = f"To go back to one of Seamark's steps ({earlier}), add --resume-step N. " * bool(earlier)
         options = ("--from-scratch",)
         cures += f"To delete Seamark's state and let the script load its own checkpoint{run_with(options)}"
-        if goes_back and not SAME_RUN.read():
+        if goes_back and not ACCEPT_DIFFERENCE.read():
             raise RunRefused(
                 f"{finding}, but Seamark's state of step {step} would replace what the script loads. Nothing was "
-                f"changed. To resume from step {step}, set {SAME_RUN}=1. {cures}",
+                f"changed. To resume from step {step}, add --accept-difference. {cures}",
                 options,
             )
         if own_rank() == 0:
@@ -106,10 +104,9 @@ def apply_changes(
         changes += [change_of(*each) for each in (*numbers, *state.variables.kept_constants)]
     if before:
         built = differing(before.built, now.built)
-        variables = [f"the environment variable {name}" for name in differing(before.variables, now.variables)]
-        changes[:0] = [*differing(before.sources, now.sources), *variables]
+        changes[:0] = edits_between(before, now)
         changes += [change_of(name, before.built[name], now.built[name]) for name in built if name.startswith(LENGTH)]
-        if WEIGHTS in built:
+        if WEIGHTS in built or SEED in built:
             failed.append("the new seed or initialization, because the weights and the RNG state are the parent's")
     if own_rank() == 0:
         start = f"this run starts from step {parent.step} of {shown_path(parent.run)}"

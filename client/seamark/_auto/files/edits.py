@@ -1,7 +1,8 @@
-"""Finds out whether the user has edited a run to start from one of the script's own checkpoints.
+"""Finds out whether the script is told to load one of its own checkpoints.
 
 These are normally hidden from the setup code, because Seamark's state is newer. But a user who names one in the
-configuration, or who deletes the later ones, wants to go back.
+configuration, or who deletes the later ones, wants to go back. And a scheduler may pass one to a requeued script,
+which would fail without it.
 """
 
 from __future__ import annotations
@@ -26,12 +27,14 @@ class Edits:
     Attributes:
         named: the checkpoints, or the directories that hold them, that the latest edit has named.
         loaded: those of them that the script has opened.
+        told: the checkpoints that the script opens without an edit, and has never tried to open before they existed.
     """
 
     def __init__(self, earlier: list[RunFingerprint], sources: Sources, journal: Journal) -> None:
         self._earlier, self._sources, self._journal = earlier, sources, journal
         self._checkpoints = [path for path, each in journal.first.items() if each.kind == "checkpoint" and each.stage]
         self.named, self.loaded = set[str](), set[str]()
+        self.told = set[str]()
 
     @property
     def is_new(self) -> bool:
@@ -54,11 +57,9 @@ class Edits:
 
     def before_open(self, path: str) -> set[str]:
         """Returns the paths that have to be visible, now that the setup code opens ``path``."""
-        if self._earlier and self._journal.has(path) and self.is_new and path in self._checkpoints:
-            # A name that the script has always had is an attempt at loading, such as one in a try statement.
-            is_usual = mention_of(os.path.basename(path)) in (self._earlier[-1].mentions or ())
-            if not is_usual and self.named.isdisjoint(ancestors(path)):
-                self.named.add(path)
+        is_checkpoint = self._earlier and self._journal.has(path) and path in self._checkpoints
+        if is_checkpoint and self.named.isdisjoint(ancestors(path)) and not self._is_only_tried(path):
+            (self.named if self.is_new or self._has_new_variables() else self.told).add(path)
         self.loaded |= self.named.intersection((path, *ancestors(path)))
         return self.visible()
 
@@ -84,8 +85,19 @@ class Edits:
         return []
 
     def visible(self) -> set[str]:
-        """Returns the named paths, and the outputs in them."""
-        return self.named and self.named | {path for path in self._journal.first if _is_within(path, self.named)}
+        """Returns the paths that the script is told to load, and the outputs in them."""
+        inside = {path for path in self._journal.first if _is_within(path, self.named)} if self.named else set()
+        return self.named | self.told | inside
+
+    def _is_only_tried(self, path: str) -> bool:
+        """Whether the script opens ``path`` in case it exists, as in a try statement."""
+        name = os.path.basename(path)
+        if any(each.missed is None for each in self._earlier):
+            return not self.is_new or mention_of(name) in (self._earlier[-1].mentions or ())
+        return any(pattern_of(name) in (each.missed or ()) for each in self._earlier)
+
+    def _has_new_variables(self) -> bool:
+        return bool(differing(self._earlier[-1].variables, self._sources.variables(self._earlier[-1])))
 
     def _differs_from(self, earlier: RunFingerprint) -> bool:
         return any(name != ARGUMENTS for name in differing(earlier.sources, self._sources.checksums))

@@ -19,14 +19,17 @@ from typing import Any, NamedTuple, Self
 from seamark._auto.files import spelling
 from seamark._auto.files.aside import discard
 from seamark._auto.files.classifying import decide
+from seamark._auto.files.journal import Journal
 from seamark._auto.files.outputs import Outputs
 from seamark._auto.files.policy import Action, FileKind, Operation, action_for
 from seamark._auto.hooks import own_saves
-from seamark._auto.hooks.callers import note_unwatched, path_of_script
+from seamark._auto.hooks.callers import TRACKERS, note_unwatched, path_of_script
 from seamark._auto.phases import IN_LOOP, NEW_LOOP, REPLAY
 from seamark._auto.record.events import Kind
 from seamark._auto.record.fingerprint import CONFIGURATIONS, LARGEST_SOURCE, MOST_SOURCES
+from seamark._auto.record.input_files import is_data
 from seamark._auto.run.script_run import ScriptRun, current_run
+from seamark._base import kept_sources
 from seamark._base.patching import patch, patch_all
 from seamark._base.system_calls import memfd_create
 from seamark._base.user_code import has_hooks
@@ -36,6 +39,8 @@ Original = Callable[..., Any]
 
 HIDDEN = "The run has written this file after its setup code, so --auto-resume hides it until training resumes"
 STATES = (".pt", ".pth", ".ckpt", ".safetensors", ".pkl", ".npz", ".tar", ".bin", ".distcp")
+COPIERS = ("seamark", "shutil", "tarfile", "zipfile", "tokenize", "git.", *TRACKERS)
+"""Modules that read files without training on them, as for a backup of the project."""
 
 _installed: list[object] = []
 
@@ -105,6 +110,9 @@ def watch_loads(owner: Any, name: str, path_name: str) -> None:
                 return load(kept, *arguments[1:], **named)
             run.before_read(path)
             outputs.before_load(path)
+            run.inputs.add(path)
+            if not os.path.exists(path):
+                run.sources.note_missed(path)
         return load(*arguments, **named)
 
     patch(owner, name, load_first_version)
@@ -188,12 +196,27 @@ def _file_to_read(run: ScriptRun, path: str, given: Any) -> Any:
         # A script may read the copy of its configuration back.
         if not path.endswith((".yaml", ".yml")):
             outputs.add_input(path)
-    elif path.endswith(CONFIGURATIONS) and os.path.isfile(path):
-        with contextlib.suppress(OSError), io.FileIO(path) as file:
-            run.add_source(os.path.realpath(path), file.read(LARGEST_SOURCE))
+    elif path.endswith(CONFIGURATIONS) and not is_data(path):
+        return _configuration_to_read(run, path) or given
     if action is Action.READ_FIRST:
         return outputs.first_version(path) or given
     return given
+
+
+def _configuration_to_read(run: ScriptRun, path: str) -> str:
+    """Notes a configuration file. Returns the job's copy of it if the user has edited it, otherwise an empty string."""
+    copy = kept_sources.copy_for(path)
+    # A script that resumes by itself may keep its progress in such a file.
+    if copy and Journal(run.record.read(), run.record.absolute).has(path):
+        return ""
+    if os.path.isfile(copy or path):
+        with contextlib.suppress(OSError), io.FileIO(copy or path) as file:
+            content = file.read(LARGEST_SOURCE + 1)
+            kept_sources.keep(path, content)
+            run.add_source(os.path.realpath(path), content[:LARGEST_SOURCE])
+    if copy:
+        kept_sources.name_once(path)
+    return copy
 
 
 # --- writing -----------------------------------------------------------------------------------------------
@@ -201,10 +224,13 @@ def _file_to_read(run: ScriptRun, path: str, given: Any) -> Any:
 
 def _open(run: ScriptRun, original: Original, file: Any, mode: Any = "r", *more: Any, **named: Any) -> Any:
     outputs = run.outputs
-    if sys._getframe(1).f_globals.get("__name__") == "numpy._core.memmap":
+    caller = sys._getframe(1).f_globals.get("__name__")
+    if caller == "numpy._core.memmap":
         if "+" in mode and (path := path_of_script(run, file, writes=True)):
             outputs.writers.before_update(path, "mapped", empties="w" in mode)
             outputs.note_sighting(path, "opened")
+        elif "+" not in mode:
+            run.note_input(file)
     elif isinstance(mode, str) and "r" not in mode:
         if "opener" not in named and len(more) <= 5 and (path := path_of_script(run, file, writes=True)):
             if ".tfevents." in path and not more:
@@ -232,8 +258,19 @@ def _open(run: ScriptRun, original: Original, file: Any, mode: Any = "r", *more:
     elif run.position.phase in IN_LOOP:
         if _last_part(file) in outputs.own_names:
             _before_step_reads(outputs, path_of_script(run, file))
-    elif _may_concern_run(run, _last_part(file)) and (path := path_of_script(run, file)):
-        file = _file_to_read(run, path, file)
+    else:
+        if not str(caller).startswith(COPIERS):
+            run.note_input(file)
+        try:
+            if _may_concern_run(run, _last_part(file)) and (path := path_of_script(run, file)):
+                other = _file_to_read(run, path, file)
+                if other is not file and len(more) <= 5:
+                    # The file keeps its name, from which a parser may find the files that it includes.
+                    named["opener"] = lambda _, flags: os.open(other, flags)
+            return original(file, mode, *more, **named)
+        except FileNotFoundError:
+            run.sources.note_missed(_last_part(file))
+            raise
     return original(file, mode, *more, **named)
 
 

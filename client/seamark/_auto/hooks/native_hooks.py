@@ -1,4 +1,4 @@
-"""Tells the run about the files that SQLite, h5py and pyarrow open, and often close before the next snapshot."""
+"""Tells the run about the files that SQLite, h5py, pyarrow and NumPy open without the hook of Python's ``open``."""
 
 from __future__ import annotations
 
@@ -12,15 +12,16 @@ from seamark._auto.hooks.callers import note_unwatched, path_of_script
 from seamark._auto.phases import IN_LOOP
 from seamark._auto.run.script_run import current_run
 from seamark._base.after_import import AfterImport
-from seamark._base.patching import patch
+from seamark._base.patching import before_call, patch
 from seamark._base.user_code import has_hooks
 
 
 def install() -> None:
-    """Patches ``sqlite3.connect``, ``h5py.File`` and ``pyarrow.parquet.ParquetWriter`` when they are imported."""
+    """Patches the functions of these libraries that open files, when they are imported."""
     AfterImport("sqlite3", _patch_sqlite).install()
     AfterImport("h5py", _patch_h5py).install()
     AfterImport("pyarrow.parquet", _patch_parquet).install()
+    AfterImport("numpy.lib._datasource", _patch_numpy).install()
 
 
 def _patch_sqlite() -> None:
@@ -66,6 +67,8 @@ def _patch_h5py() -> None:
                     run.outputs.note_native_write(path)
             elif run and mode not in ("r", None):
                 note_unwatched(run, name)
+            elif run:
+                run.note_input(name)
             original(file, name, mode, *more, **named)
 
         patch(kind, "__init__", open_file)
@@ -86,3 +89,14 @@ def _patch_parquet() -> None:
         original(writer, where, *more, **named)
 
     patch(kind, "__init__", open_file)
+    before_call(sys.modules["pyarrow.parquet"], "read_table", _note_input)
+
+
+def _patch_numpy() -> None:
+    # loadtxt and genfromtxt call the original ``open``, which NumPy has kept since its import.
+    before_call(sys.modules["numpy.lib._datasource"], "open", _note_input)
+
+
+def _note_input(*arguments: Any, **named: Any) -> None:
+    if run := current_run():
+        run.note_input(arguments[0] if arguments else named.get("source"))

@@ -10,14 +10,13 @@ import contextlib
 import os
 import runpy
 import sys
-from pathlib import Path
 from typing import Any
 
 from seamark._auto.install.process import install_hooks
 from seamark._auto.install.script import begin_script, running_script
 from seamark._auto.install.seeding import seed_as_at_first
 from seamark._auto.loops.importing import with_hooks
-from seamark._base import debuggers, main_script
+from seamark._base import debuggers, kept_sources, main_script
 from seamark._base.after_import import AfterImport
 from seamark._base.environment import CHOSEN_THREADS
 from seamark._base.patching import before_call, replaced
@@ -85,7 +84,7 @@ def _around_main(script: str | None) -> None:
         path = sys.path.pop(0)
         sys.path_importer_cache[path] = None
         with running_script(sys.argv):
-            exec(main_script.load(path, Path(path).read_bytes(), with_hooks), vars(sys.modules["__main__"]))
+            exec(main_script.load(path, kept_sources.read(path), with_hooks), vars(sys.modules["__main__"]))
 
     undo.enter_context(replaced(runpy, **{RUN_AS_MAIN: run_as_main}))
     sys.path_hooks.append(find_importer)

@@ -45,6 +45,8 @@ def running_script(command: Sequence[str]) -> Iterator[None]:
     except BaseException as error:
         if not isinstance(error, SystemExit) or error.code:
             run.keep_state()
+            if isinstance(error, FileNotFoundError | AssertionError | ValueError):
+                run.show_missed_checkpoints()
             _hide_own_frames()
             # A script may go on after one of its helper programs has failed.
             if run.trainings or run.saved or COMMAND in os.environ or not launched.is_below_launcher():

@@ -17,6 +17,7 @@ from seamark._auto.loops import original_code, packages
 from seamark._auto.loops.loop_hooks import sites
 from seamark._auto.loops.rewriting import rewritten
 from seamark._auto.run.script_run import current_run
+from seamark._base import kept_sources
 from seamark._base.after_import import AfterImport
 from seamark._base.patching import patch, replaced
 from seamark._base.user_code import HOOKED_FILES, is_users_file
@@ -46,8 +47,8 @@ def install() -> None:
         """Instruments a script for ``runpy.run_path``, whose helper's signature varies between Python versions."""
         found = get_script(*arguments)
         code = found if isinstance(found, CodeType) else found[0]
-        with contextlib.suppress(OSError), open(code.co_filename, "rb") as file:
-            code = with_hooks(code, file.read(), "__main__")
+        with contextlib.suppress(OSError):
+            code = with_hooks(code, kept_sources.read(code.co_filename), "__main__")
         return code if isinstance(found, CodeType) else (code, *found[1:])
 
     get_script = vars(runpy)["_get_code_from_file"]

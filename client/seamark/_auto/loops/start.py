@@ -13,7 +13,7 @@ from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import DataLoader
 
 from seamark._auto.adapters.attaching import Unsupported
-from seamark._auto.adapters.trainings import describe
+from seamark._auto.adapters.experiments import describe
 from seamark._auto.deepspeed import custom_loop as deepspeed
 from seamark._auto.loops.iterators import ScriptIterators
 from seamark._auto.run.script_run import ScriptRun

@@ -2,9 +2,11 @@
 
 names           pure rules for a run's identity, and for names that contain a time or a number
 fingerprint     decides whether a saved state belongs to this run
+input_files     samples the data files for the fingerprint
 events          the stored format of the run's history
 stored_records  keeps that history in a bucket
 directory       finds, locks and removes the directory that holds the record
 finished        marks a finished run that stays, and chooses the directory of the next
+restarts        keeps a training without snapshots from being restarted into its outputs
 parent          finds the run from which ``--resume-from`` starts
 """

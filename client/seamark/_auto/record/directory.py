@@ -18,7 +18,7 @@ from pathlib import Path
 
 from seamark._auto.record import finished, pieces, stored_records
 from seamark._auto.record.events import DamagedRecord, Event, RunRecord, TrainingStarted, Wrote, only, read_events
-from seamark._auto.record.fingerprint import Sources
+from seamark._auto.record.fingerprint import Sources, differing
 from seamark._auto.record.names import DIRECTORY, OUTPUTS, absolute, checksum
 from seamark._base.environment import FROM_SCRATCH
 from seamark._base.exceptions import RestartAbort
@@ -95,7 +95,7 @@ def find(name: str, record: RunRecord, sources: Sources, *, discards: bool, cont
 def has_other_variables(events: list[Event], sources: Sources) -> bool:
     """Whether the run with these events had other values of the environment variables that its script names."""
     known = [each.fingerprint for each in only(TrainingStarted, events) if each.fingerprint]
-    return bool(known) and sources.variables(known[-1]) != known[-1].variables
+    return bool(known and differing(known[-1].variables, sources.variables(known[-1])))
 
 
 def in_store(name: str, continued: str) -> str:

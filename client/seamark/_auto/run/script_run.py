@@ -19,7 +19,7 @@ from seamark._auto.files.edits import NAMED, Edits
 from seamark._auto.files.inheritance import inherit
 from seamark._auto.files.journal import Journal, ancestors
 from seamark._auto.files.outputs import Outputs
-from seamark._auto.phases import REPLAY, RERUN, RunEvent, RunPhase, ScriptPosition
+from seamark._auto.phases import IN_LOOP, REPLAY, RERUN, RunEvent, RunPhase, ScriptPosition, stage_of_loop
 from seamark._auto.record import directory, finished, names
 from seamark._auto.record.events import (
     PARENT,
@@ -34,7 +34,9 @@ from seamark._auto.record.events import (
     only,
 )
 from seamark._auto.record.fingerprint import ARGUMENTS, Sources
+from seamark._auto.record.input_files import InputFiles
 from seamark._auto.record.parent import DEAD_END, Parent, find_parent
+from seamark._auto.record.restarts import UNPROTECTED, UnprotectedRestart
 from seamark._auto.record.stored_records import has_peers
 from seamark._auto.run.ending import ENDED, Ending
 from seamark._auto.sync.disks import disk_of
@@ -53,7 +55,7 @@ from seamark._base.environment import (
     RESUME_STEP,
 )
 from seamark._base.exceptions import ABORT_EXIT_CODE, RestartAbort
-from seamark._base.job_settings import COPY_OUTPUTS, SAME_RUN
+from seamark._base.job_settings import ACCEPT_DIFFERENCE, COPY_OUTPUTS
 from seamark._base.shown_paths import shown_path
 from seamark._migrations.run import look_for_former_name
 from seamark._objects.locations import any_store
@@ -68,8 +70,8 @@ if TYPE_CHECKING:
 
 KEY = "seamark/run"
 EXIT_PATIENCE = 5.0
-UNPROTECTED, RANKS, FINISHED = "runs without snapshots", "ranks on the host", "finished"
-"""The names of the `Note` events for unprotected training, a host's rank count, and a finished rank."""
+RANKS, FINISHED = "ranks on the host", "finished"
+"""The names of the `Note` events for a host's rank count, and a finished rank."""
 PLACE = "directory of the run"
 """The name of the `Note` with the name of the run's directory, by which a restart finds it without asking a bucket."""
 OWN_RESUME = "left to its own resume"
@@ -99,6 +101,8 @@ class ScriptRun:
         parent: the run from whose checkpoint this one has started, if any.
         inherited: maps the parent's folders and logs to this run's, once their files are copied.
         edits: compares the script and its configuration with those of earlier starts.
+        inputs: the data files that this process has read.
+        began_at: when the script has started, or the command that has launched it.
     """
 
     def __init__(self) -> None:
@@ -110,6 +114,9 @@ class ScriptRun:
         self.position = ScriptPosition(RunPhase.FIRST_SETUP)
         self.outputs = Outputs(self.record, [], self.position)
         self.edits = Edits([], self.sources, self.outputs.journal)
+        self.inputs = InputFiles()
+        self.began_at = 0.0
+        self._restart = UnprotectedRestart(self.record, [])
         self.saved: list[TrainingStarted] = []
         self.trainings: list[TrainingStarted] = []
         self.notes: dict[str, Any] = {}
@@ -144,7 +151,8 @@ class ScriptRun:
         Call it before the script, which may change its arguments and its working directory.
         """
         self.pid = os.getpid()
-        self.sources = Sources()
+        self.began_at = launched.start_of_attempt()
+        self.sources = Sources(os.environ, command)
         self._argv = list(command)
         self._set = -1
         # A script that starts its own ranks has no rank yet, or is the only worker.
@@ -164,6 +172,7 @@ class ScriptRun:
         self.ending = Ending(is_kept=finished.is_kept(os.environ))
         roots = {"$CHECKPOINTS": os.path.dirname(self._path)} if os.environ.get(CHECKPOINT_DIR) else {}
         self.record = RunRecord(roots | {".": os.getcwd()})
+        self.inputs = InputFiles(self.record.portable, self.record.absolute)
         if command[0] != "seamark._program":
             os.environ[PARENT_PROGRAM] = launched.program_of(command)
         self.find_place()
@@ -284,10 +293,10 @@ class ScriptRun:
         numbered = {path for path, each in first.items() if each.is_new and re.search(r"\d$", path)}
         is_taken = any(first[path].kind == "checkpoint" or not numbered.isdisjoint(ancestors(path)) for path in changed)
         text = f"since this run has stopped, something else has rewritten {some([*map(shown_path, changed)], ', ')}"
-        if is_taken and not SAME_RUN.read():
+        if is_taken and not ACCEPT_DIFFERENCE.read():
             raise RunRefused(
-                f"{text}. The run would use or overwrite these files. To resume it, move them away, or set "
-                f"{SAME_RUN}=1 if that is harmless. To start again, use --from-scratch"
+                f"{text}. The run would use or overwrite these files. To resume it, move them away, or add "
+                "--accept-difference if that is harmless. To start again, use --from-scratch"
             )
         if changed:
             tell_user(text)
@@ -326,6 +335,8 @@ class ScriptRun:
             # Only the script's own checkpoints have the progress.
             resumes_itself = True
             if not trainings:
+                self.record.rank = launched.own_rank()
+                self._restart = UnprotectedRestart(self.record, earlier)
                 earlier = []
         self.is_repeated = bool(earlier)
         self.position = ScriptPosition(RunPhase.REPEATED_SETUP if earlier else RunPhase.FIRST_SETUP)
@@ -334,6 +345,8 @@ class ScriptRun:
         known = [each.fingerprint for each in (*(self.parent.loops if self.parent else ()), *trainings)]
         self.edits = Edits([*filter(None, known)], self.sources, self.outputs.journal)
         self.outputs.hidden.show(set(map(self.record.absolute, self.notes.get(NAMED, ()))))
+        self.outputs.own_names.update(map(os.path.basename, self._restart.saves))
+        self.inputs.expect(name for each in filter(None, known[-1:]) for name in each.inputs)
 
     def _script_saved_at(self, earlier: list[Event]) -> float:
         """Returns the time of the newest checkpoint that a training loop of the script has written, or 0."""
@@ -355,10 +368,27 @@ class ScriptRun:
         if self.position.phase in REPLAY:
             self.outputs.hidden.show(self.edits.after_source())
 
+    def note_input(self, given: object) -> None:
+        """Notes that the script opens ``given`` for reading. Outside of a training loop, that may be its data."""
+        if isinstance(given, str | os.PathLike) and self.position.phase not in IN_LOOP:
+            self.inputs.add(os.fsdecode(given))
+
     def before_read(self, path: str) -> None:
-        """Notes that setup code is about to open ``path``, which is not hidden if an edit names it."""
+        """Notes that setup code is about to open ``path``, which is not hidden if the script is told to load it."""
+        if path not in self.outputs.written:
+            self._restart.before_read(path)
         if self.position.phase is RunPhase.REPEATED_SETUP:
             self.outputs.hidden.show(self.edits.before_open(path))
+
+    def show_missed_checkpoints(self) -> None:
+        """Lets later attempts see the checkpoints that the setup code has looked for before it failed."""
+        if self.position.phase is RunPhase.REPEATED_SETUP:
+            missed = self.outputs.hidden.missed_checkpoints(stage_of_loop(0))
+            folders = {folder for path in missed for folder in ancestors(path) if folder in self.outputs.journal.first}
+            beside = (path for path in self.outputs.journal.first if os.path.dirname(path) in folders)
+            if missed:
+                shown = map(self.record.portable, (*missed, *folders, *beside))
+                self.note(NAMED, sorted({*self.notes.get(NAMED, ()), *shown}))
 
     def offer(self, store: Any, ranks: int) -> None:
         """Publishes the saved training loops to a new process group's store, because a new host may know of none."""
@@ -457,8 +487,14 @@ class ScriptRun:
         elif self.is_in_custom_loop and self.is_repeated:
             self.outputs.hide_files_of_steps()
 
-    def leave_unprotected(self) -> None:
-        """Records that the script trains without the snapshots of ``--auto-resume``."""
+    def leave_unprotected(self, *, may_still_resume: bool = False) -> None:
+        """Records that the script trains without the snapshots of ``--auto-resume``.
+
+        Raises:
+            RunRefused: this is a restart, and the script has not loaded a checkpoint of its own.
+        """
+        if not may_still_resume:
+            self._restart.check()
         if not self.notes.get(UNPROTECTED) and len(self.trainings) >= len(self.saved) and not is_job_interrupted():
             self.note(UNPROTECTED)
             self.start_over(is_protected=False)

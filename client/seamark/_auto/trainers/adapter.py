@@ -46,9 +46,10 @@ from torch.utils.data import DataLoader
 from seamark._auto.adapters import found_trainings
 from seamark._auto.adapters.attaching import reason_of, refuse
 from seamark._auto.adapters.attributes import AttributeState, Holder
+from seamark._auto.adapters.experiments import describe
 from seamark._auto.adapters.one_name import Renaming, rename_in_script
 from seamark._auto.adapters.trainer_record import TrainerRecord
-from seamark._auto.adapters.trainings import RecordedTraining, describe, name_protected, packed_files
+from seamark._auto.adapters.trainings import RecordedTraining, name_protected, packed_files
 from seamark._auto.record.events import read_events
 from seamark._auto.record.names import DIRECTORY
 from seamark._auto.run.script_run import current_run

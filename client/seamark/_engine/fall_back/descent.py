@@ -35,7 +35,7 @@ from seamark._engine.pacing import NEVER, Failures
 from seamark._engine.snapshots import Snapshots
 from seamark._engine.trainings import OpenTraining
 from seamark._protocol.messages import DIFFERS, FELL_BACK, ResumeVerdict
-from seamark._state.known_losses import known_edits, listen_to_obstacles
+from seamark._state.known_losses import listen_to_obstacles
 from seamark._state.loop_position import LoopPlace
 from seamark._state.schema import Metadata, metadata
 from seamark._storage.interface import Found, Template
@@ -66,6 +66,10 @@ class ScriptSide:
         """The options of ``seamark run`` that start a new run from this one; empty if that is not supported."""
         return ()
 
+    def edits_since(self, saved_at: float) -> list[str]:
+        """Names the files and variables that the user has changed since an earlier job saved its state."""
+        return []
+
     def take_back_attempt(self) -> None:
         """Takes back what the steps of this attempt have done to the script's files."""
 
@@ -83,7 +87,7 @@ class _Told(NamedTuple):
     announced: bytes
     own_checkpoint: str
     has_loaded_later_files: bool
-    edits: tuple[str, ...]
+    edits: list[str]
     seconds: float
 
 
@@ -123,7 +127,7 @@ class Descent:
         self._step = self.newest_step
         """The step from which this attempt continues."""
         self._origin, seconds = _progress_of(saved)
-        told = self._exchange(seconds, has_state=newest is not None)
+        told = self._exchange(seconds, saved.get("taken_at", 0.0), has_state=newest is not None)
         self._announced = max(each.announced for each in told)
         self.follows_fall = bool(self._announced)
         self._own_checkpoint = max(each.own_checkpoint for each in told)
@@ -135,7 +139,7 @@ class Descent:
         self._anchor_step = self.newest_step if saved.get("begins_epoch") else None
         self._began = time.monotonic()
 
-    def _exchange(self, seconds: float, *, has_state: bool) -> list[_Told]:
+    def _exchange(self, seconds: float, saved_at: float, *, has_state: bool) -> list[_Told]:
         history = self._history
         history.read_memory()
         if has_state and own_rank() == 0:
@@ -143,7 +147,8 @@ class Descent:
         announced = self._announcement.read_header() if self._announcement else b""
         script = self._script
         own_checkpoint = script.own_checkpoint if has_state else ""
-        own = _Told(history.entries, announced, own_checkpoint, script.has_loaded_later_files, known_edits(), seconds)
+        edits = script.edits_since(saved_at) if has_state and own_rank() == 0 else []
+        own = _Told(history.entries, announced, own_checkpoint, script.has_loaded_later_files, edits, seconds)
         told: list[_Told] = gather(own)
         history.entries = set().union(*(each.entries for each in told))
         if announced:

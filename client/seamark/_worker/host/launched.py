@@ -13,6 +13,7 @@ import os
 import re
 import secrets
 import sys
+import time
 import zlib
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
@@ -96,6 +97,15 @@ def is_launched_rank() -> bool:
 def is_below_launcher() -> bool:
     """Returns whether this process is a launched rank, or may still register as one."""
     return is_launched_rank() or bool((worker := Worker.read()) and not worker.is_this_rank())
+
+
+def start_of_attempt() -> float:
+    """Returns when the worker that has launched this process was started, or the present time if there is none."""
+    if (worker := Worker.read()) and not worker.is_this_rank():
+        with contextlib.suppress(OSError):
+            after_boot = int(stat_fields(f"/proc/{worker.pid}/stat")[19]) / os.sysconf("SC_CLK_TCK")
+            return time.time() - time.clock_gettime(time.CLOCK_BOOTTIME) + after_boot
+    return time.time()
 
 
 def own_rank() -> int:

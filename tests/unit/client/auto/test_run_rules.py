@@ -4,7 +4,6 @@ import os
 import time
 
 import pytest
-from msgspec.structs import replace
 
 from seamark._auto.files.journal import Journal
 from seamark._auto.files.logs import Tail
@@ -12,7 +11,7 @@ from seamark._auto.files.outputs import MOST_PATHS, Outputs
 from seamark._auto.phases import RunPhase, ScriptPosition
 from seamark._auto.record import names
 from seamark._auto.record.events import DamagedRecord, Note, RunRecord, Wrote, read_events
-from seamark._auto.record.fingerprint import WEIGHTS, RunFingerprint, Sources, judge
+from seamark._auto.record.fingerprint import Sources
 from seamark._worker.host.launched import checksum_of
 
 
@@ -40,28 +39,6 @@ def test_a_name_with_a_time_leads_to_the_first_one(form):
     assert not names.has_time(first, 1.81e9, 1.81e9)
     assert names.pattern_of(first) == names.pattern_of(later)
     assert names.with_stamps(later, names.STAMP.findall(first)) == first
-
-
-FIRST = RunFingerprint(
-    {"lr": "0.1", WEIGHTS: "#1", "the trial's p": "1"}, {"train.py": 1, "the arguments": 1}, {"SEED": 1}, 2
-)
-
-
-@pytest.mark.parametrize(
-    ("changes", "is_other_run", "text"),
-    [
-        ({"built": {"lr": "0.2"}}, True, "lr (0.1 before, 0.2 now)"),
-        ({"built": {"lr": "0.2"}, "sources": {"train.py": 2}}, False, "train.py"),
-        ({"built": {"lr": "0.2"}, "sources": {"the arguments": 2}}, True, "the arguments"),
-        ({"built": {"lr": "0.2"}, "ranks": 4}, False, ""),
-        ({"built": {WEIGHTS: "#2"}}, False, "seed is time-based"),
-        ({"built": {WEIGHTS: "#2"}, "variables": {"SEED": 2}}, True, "SEED"),
-        ({"built": {"the trial's p": "2"}, "sources": {"train.py": 2}}, True, "the trial's p"),
-    ],
-)
-def test_which_differences_mean_another_run(changes, is_other_run, text):
-    verdict = judge(FIRST, replace(FIRST, **changes))
-    assert (verdict.is_other_run, text in verdict.text) == (is_other_run, True)
 
 
 def test_the_fingerprint_has_no_secrets_and_nothing_of_the_job():

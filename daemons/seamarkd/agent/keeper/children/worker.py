@@ -21,7 +21,7 @@ from ..base.records import PROGRESS_FD, write_status
 from ..imports.first_import import hide_torch, use_threads
 from ..imports.import_log import ImportLog
 from ..imports.import_recorder import Recorder
-from ..shared import debuggers, init_again, main_script, own_descriptor, source_files, torch_threads
+from ..shared import debuggers, init_again, kept_sources, main_script, own_descriptor, source_files, torch_threads
 from .stderr_copy import copy_stderr
 
 # As in seamark._base.environment.
@@ -106,6 +106,7 @@ class Worker:
             self.head_start = None
         sys.argv = list(self.argv)
         debuggers.call_at_quit(note_debugger_quit)
+        kept_sources.begin(os.getcwd() if self.module else os.path.dirname(os.path.realpath(self.argv[0])))
         if self.import_log is not None:
             with contextlib.suppress(Exception):
                 Recorder(self.import_log)
@@ -136,8 +137,7 @@ class Worker:
     def _run_script(self, main: ModuleType) -> None:
         path = os.path.join(os.getcwd(), self.argv[0])
         try:
-            with open(path, "rb") as file:
-                source = file.read()
+            source = kept_sources.read(path)
         except OSError as error:
             complaint = f"can't open file {path!r}: [Errno {error.errno}] {error.strerror}"
             print(f"{sys.executable}: {complaint}", file=sys.stderr)

@@ -1,6 +1,6 @@
-"""The code of a job on this node: its copy of Seamark, and the log of the user's files that its workers run.
+"""The code of a job on this node: its copy of Seamark, and the log and the copies of the user's files.
 
-The agent names a directory for both. The job's first fork server makes the copy, which also has the fork server's own
+The agent names a directory for them. The job's first fork server makes the copy, which also has the fork server's own
 files, and the agent starts later fork servers from there.
 """
 
@@ -14,12 +14,13 @@ from collections.abc import Mapping
 
 from ..base.log import log_line
 from ..children.child_process import PROGRAM
-from ..shared import DIRECTORIES, code_copy, source_files
+from ..shared import DIRECTORIES, code_copy, kept_sources, source_files
 
 DIRECTORY = "SEAMARK_CODE_DIRECTORY"
 """Environment variable with the job's code directory."""
 COPY = "copy"
 SOURCES = "sources"
+KEPT = "kept"
 KEEPER_IN_COPY = "agent/seamarkd/agent/keeper"
 """The path of the fork server in the job's copy of Seamark.
 
@@ -104,11 +105,14 @@ class JobCode:
     def remove(self) -> None:
         if self.copied:
             shutil.rmtree(self._place, ignore_errors=True)
+        if self.directory:
+            shutil.rmtree(os.path.join(self.directory, KEPT), ignore_errors=True)
 
     def variables(self, env: Mapping[str, str]) -> dict[str, str]:
-        """Return the environment variables to add to ``env`` for the job's Seamark copy and source file log."""
-        log = {source_files.LOG: os.path.join(self.directory, SOURCES)} if self.directory else {}
-        return log | (code_copy.search_path(self._place, env) if self.copied else {})
+        """Return the environment variables to add to ``env`` for the job's Seamark copy and the user's files."""
+        names = {source_files.LOG: SOURCES, kept_sources.DIRECTORY: KEPT} if self.directory else {}
+        places = {variable: os.path.join(self.directory, name) for variable, name in names.items()}
+        return places | (code_copy.search_path(self._place, env) if self.copied else {})
 
     def _write(self) -> None:
         if not os.path.isdir(self._place):

@@ -8,6 +8,7 @@ installed with this keeper. They may import only the standard library and, by re
     debuggers       notices when the user quits a debugger
     init_again      lets a script call `init_process_group` a second time
     job_settings    the job's variables, with their ``setting_types``
+    kept_sources    keeps the user's files as they were at the job's start
     logger_packages recognizes the processes of loggers
     main_script     loads a script into `__main__`
     marks           tags the processes that a worker starts
@@ -28,6 +29,7 @@ if TYPE_CHECKING:
         code_copy,
         debuggers,
         job_settings,
+        kept_sources,
         logger_packages,
         main_script,
         marks,
@@ -45,6 +47,7 @@ __all__ = [
     "debuggers",
     "init_again",
     "job_settings",
+    "kept_sources",
     "logger_packages",
     "main_script",
     "marks",
