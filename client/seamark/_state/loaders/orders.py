@@ -11,21 +11,22 @@ from typing import Any, NamedTuple
 import numpy as np
 import torch
 
+from seamark._base.ladder import Obstacle, Rung
 from seamark._state.encoding import NotCopied, from_bytes, to_bytes
+from seamark._state.known_losses import note_obstacle
 from seamark._state.loaders.batch_digest import digest_of_batch
 from seamark._state.loaders.counters import parts_of_loader
 from seamark._state.variables.kinds import attributes_of
-from seamark._worker.connection.notices import tell_user
 
-MOST_BYTES = 8 << 20
-"""The size limit of one attribute. A snapshot may have several copies among its plain data, which is limited too."""
+LARGE_BYTES = 8 << 20
+"""The size above which an attribute is only packed once a sample of it has changed. It may be a stream's whole data."""
 
 _first: dict[int, dict[str, bytes | int]] = {}
 """Maps the id of each live sampler or stream to its orders when it was first seen. A large one has only a digest."""
 
 
 class _Order(NamedTuple):
-    """An attribute with indices or names: its value, and its packed contents now and at first."""
+    """An attribute with indices or names: its value, and its packed contents or digest now and at first."""
 
     value: Any
     now: bytes | int
@@ -34,13 +35,15 @@ class _Order(NamedTuple):
 
 def orders_of(loader: object) -> dict[str, bytes]:
     """Returns the orders in ``loader`` that have changed since they were first seen, keyed by attribute path."""
-    changed = {path: order.now for path, order in _orders_in(loader) if order.now != order.first}
-    for path in (path for path, order in changed.items() if isinstance(order, int)):
-        tell_user(
-            f"snapshots don't contain loader{path}, which changes from pass to pass and has over {MOST_BYTES >> 20} "
-            "MB. If the order of samples builds on it, a failure changes the result: shuffle a copy of it instead"
-        )
-    return {path: order for path, order in changed.items() if isinstance(order, bytes)}
+    changed = {}
+    for path, order in _orders_in(loader):
+        if order.now == order.first:
+            continue
+        try:
+            changed[path] = order.now if isinstance(order.now, bytes) else to_bytes(_plain(order.value))
+        except NotCopied:
+            note_obstacle(Obstacle(f"loader{path}, which changes from pass to pass", Rung.REPLAY, is_certain=False))
+    return changed
 
 
 def note_first_orders(loader: object) -> None:
@@ -98,9 +101,9 @@ def _estimated_bytes(value: Any, depth: int = 0) -> int | None:
 
 
 def _packed(order: Any) -> bytes | int:
-    if (_estimated_bytes(order) or 0) <= MOST_BYTES:
+    if (_estimated_bytes(order) or 0) <= LARGE_BYTES:
         with contextlib.suppress(NotCopied):
-            return to_bytes(_plain(order), MOST_BYTES)
+            return to_bytes(_plain(order))
     return digest_of_batch(order)
 
 

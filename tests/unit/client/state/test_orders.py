@@ -52,10 +52,9 @@ def test_an_order_is_saved_once_it_has_changed(name: str) -> None:
     assert repr(own) == repr(ORDERS[name])
 
 
-def test_an_order_that_is_too_large_is_named_when_it_changes(monkeypatch, caplog) -> None:
-    monkeypatch.setattr(orders, "MOST_BYTES", 100)
-    loader = loader_with(ORDERS["array"])
-    assert (orders.orders_of(loader), caplog.text) == ({}, "")
-    list(loader)
-    assert orders.orders_of(loader) == {}
-    assert "snapshots don't contain loader.sampler.order" in caplog.text
+def test_a_large_order_is_saved_too() -> None:
+    first, again = (loader_with(np.arange(orders.LARGE_BYTES // 3)) for _ in range(2))
+    assert orders.orders_of(first) == orders.orders_of(again) == {}
+    np.random.default_rng(0).shuffle(first.sampler.order)
+    orders.put_back_orders(again, orders.orders_of(first))
+    assert np.array_equal(again.sampler.order, first.sampler.order)
