@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import itertools
+import sys
 import threading
 import weakref
 from collections.abc import Callable
@@ -221,8 +222,16 @@ def end_of_stream(number: int) -> Any:
     return worker._IterableDatasetStopIteration(number)
 
 
-def wrap_answers(wrap: Callable[[Callable[[], Any]], Any], at_end: Callable[[int], Any]) -> None:
-    """Patches this worker so that ``wrap`` runs around each fetch and ``at_end`` replaces `end_of_stream`."""
+def collate_of_worker() -> Any:
+    """Returns the collate function of the worker that calls this. torch has it only in a local variable."""
+    frame: Any = sys._getframe()
+    while frame and frame.f_code is not worker._worker_loop.__code__:
+        frame = frame.f_back
+    return frame and frame.f_locals.get("collate_fn")
+
+
+def wrap_answers(wrap: Callable[[Any, Callable[[], Any]], Any], at_end: Callable[[int], Any]) -> None:
+    """Patches this worker so that ``wrap`` gets each task and its fetch, and ``at_end`` replaces `end_of_stream`."""
 
     def wrap_fetch(kind: Any) -> None:
         original = kind.fetch
@@ -230,7 +239,7 @@ def wrap_answers(wrap: Callable[[Callable[[], Any]], Any], at_end: Callable[[int
         def wrapped(fetcher: Any, indices: Any) -> Any:
             # A data set may use a loader of its own, whose fetcher has another data set.
             is_the_workers = fetcher.dataset is worker.get_worker_info().dataset
-            return wrap(lambda: original(fetcher, indices)) if is_the_workers else original(fetcher, indices)
+            return wrap(indices, lambda: original(fetcher, indices)) if is_the_workers else original(fetcher, indices)
 
         patch(kind, "fetch", wrapped)
 

@@ -31,7 +31,7 @@ ENDLESS = """
         def __len__(self):
             return 14
         def __getitem__(self, index):
-            self.cache = [*self.cache[-5:] * (not WORKERS), self.rows[index].repeat(30_000)]
+            self.cache = [*self.cache[-5:], self.rows[index].repeat(30_000)]
             return self.rows[index] + random.choice(self.cache)[:4] + random.random()
     class Repeating:
         def __init__(self, sampler):

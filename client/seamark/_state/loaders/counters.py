@@ -8,10 +8,10 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from torch import nn
-from torch.utils.data import DataLoader, Dataset, Sampler
+from torch.utils.data import DataLoader, Dataset, IterableDataset, Sampler
 
 from seamark._state.random_numbers import is_generator, set_state, state_of
-from seamark._state.variables.kinds import SCALARS, Kind, attributes_of, kind_of
+from seamark._state.variables.kinds import SCALARS, Kind, attributes_of, epoch_properties, kind_of
 from seamark._torch.modules import registered_names
 
 MOST_OBJECTS = 300
@@ -37,6 +37,28 @@ def epoch_counters_in(dataset: object) -> dict[str, tuple[dict[str, Any], str]]:
     return {path: (owner, name) for path, owner, name, value in found if type(value) is int and "epoch" in str(name)}
 
 
+def shared_epochs_of(loader: Any) -> dict[str, int]:
+    """Returns the values of the ``kinds.epoch_properties`` of a loader's streams, keyed by path.
+
+    A worker may advance them at any moment after its start, so call this before that.
+    """
+    return {path: getattr(stream, name) for path, stream, name in _shared_epochs_in(loader)}
+
+
+def put_back_shared_epochs(loader: Any, saved: Mapping[str, int]) -> None:
+    """Restores the result of `shared_epochs_of`, possibly from another process."""
+    for path, stream, name in _shared_epochs_in(loader) if saved else ():
+        if path in saved:
+            setattr(stream, name, saved[path])
+
+
+def _shared_epochs_in(loader: Any) -> Iterator[tuple[str, Any, str]]:
+    for path, part in parts_of_loader(loader.dataset) if isinstance(loader.dataset, IterableDataset) else ():
+        for name in epoch_properties(type(part)):
+            if type(getattr(part, name, None)) is int:
+                yield f"{path}.{name}", part, name
+
+
 def counters_of(loader: object) -> dict[str, Any]:
     """Returns a loader's RNG states and the numeric attributes that have changed.
 
@@ -58,6 +80,11 @@ def put_back_counters(loader: object, saved: Mapping[str, Any]) -> None:
     for path, generator in generators_in(loader).items():
         if isinstance(saved.get(path), tuple):
             set_state(generator, *saved[path])
+
+
+def note_first_numbers(loader: object) -> None:
+    """Records the numeric attributes of ``loader`` as its first ones, unless it has been seen before."""
+    _numbers_in(loader)
 
 
 def numbers_of(loader: object) -> dict[str, Any]:

@@ -2,13 +2,14 @@
 
 Starting a new pass can't reproduce their current epoch. So a snapshot has the position of each such iterator, and a
 restore gives the loader a new iterator at that position. That takes the indices of at most two epochs, and loads no
-sample.
+sample. Only if the workers have changed their datasets, the epoch's earlier batches are loaded again.
 """
 
 from __future__ import annotations
 
 import contextlib
 import gc
+import itertools
 import weakref
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
@@ -19,7 +20,8 @@ from seamark._state.encoding import NotCopied, from_bytes, to_bytes
 from seamark._state.loaders.batch_digest import digest_of_batch
 from seamark._state.loaders.counters import generators_in, numbers_of, set_numbers
 from seamark._state.loaders.passes import Pass, kind_of_loader, taking_passes
-from seamark._state.loaders.workers import Workers
+from seamark._state.loaders.replay import ReplayProgress
+from seamark._state.loaders.workers import CHANGES, States, Workers, without_changes
 from seamark._state.random_numbers import get_random_numbers, put_back_random_numbers, set_state, state_of
 from seamark._torch import data_loader
 from seamark._worker.errors.suspects import SUSPECTS
@@ -33,10 +35,12 @@ class EndlessPass(Pass):
     can_begin_again = False
 
     def __init__(self, loader: Any, start: Mapping[str, Any] | None = None) -> None:
-        super().__init__(loader, Workers(loader.num_workers), None)
+        super().__init__(loader, Workers(loader, is_endless=True), None)
         self._period, self._start, self._held = max(len(loader), 1), start, None
         self._epochs: dict[int, bytes] = dict(start["epochs"]) if start else {}
         """The sampler's state at the start of each recent epoch, keyed by the index of the epoch's first batch."""
+        self._marks: dict[int, int] = {}
+        """By the same keys, the marks of the questions for the workers' whole states."""
         self._last: tuple[Any, int] | None = None
         """The last batch and its digest."""
         _passes.add(self)
@@ -53,6 +57,9 @@ class EndlessPass(Pass):
                 _put_back(sampler, self._epochs[self._issued])
             self._epochs = {at: state for at, state in self._epochs.items() if at + self._period >= self.handed}
             self._epochs[self._issued] = _state_of(sampler)
+            self._marks = {at: mark for at, mark in self._marks.items() if at in self._epochs}
+            if self.workers.count and self._issued:
+                self._marks[self._issued] = self.workers.ask(iterator)
         return super().next_indices(iterator, original)
 
     def next_batch(self, iterator: Any, original: Callable[[Any], Any]) -> Any:
@@ -89,13 +96,6 @@ class EndlessPass(Pass):
         names = (name for name, value in vars(loader).items() if data_loader.watcher_of(value) is self)
         if not (attribute := max(names, default="")):
             return None
-        if self.workers.count and self.owner():
-            SUSPECTS.add_possible(
-                [f"the workers that load {self.dataset_name}"],
-                "the loader keeps them for all epochs. A resume restores their order and RNG state, but not their "
-                "caches. If a sample depends on earlier ones, as with YOLO's mosaic, the augmentation then differs "
-                "from that of an undisturbed run. Without workers it stays the same",
-            )
         generators = self._generators | dict(found for at, found in sorted(self._later.items()) if at < self.handed)
         return {
             "loader": _name_of(loader),
@@ -104,20 +104,28 @@ class EndlessPass(Pass):
             "handed": self.handed,
             "epochs": dict(self._epochs),
             "generators": generators,
+            "changed workers": self._changed_workers(vars(loader)[attribute]),
         }
+
+    def _changed_workers(self, iterator: Any) -> tuple[int, dict[int, States]] | None:
+        """Returns the first batch of this epoch and the workers' whole states before it, if these have changes."""
+        first = max((at for at in self._marks if at <= self.handed), default=0)
+        if not first:
+            return (0, {}) if self.workers.has_drift and 0 in self._epochs else None
+        states = self.workers.answers(iterator, self._marks[first])
+        return (first, states) if any(CHANGES in each for each in states.values()) else None
 
     def _go_to_start(self, iterator: Any) -> None:
         if (start := self._start) is None:
             return
-        self._start, self._generators = None, dict(start["generators"])
+        self._start, self._generators = None, without_changes(start["generators"])
         self._offset = self._issued = self.first_real = self.handed = start["handed"]
         epoch = max(at for at in self._epochs if at <= self.handed)
         # A sampler may draw once more when its epoch before ends, so it has to be at the end of one.
         data_loader.pass_over_indices(iterator, min(epoch, self._period), 0)
         _put_back(data_loader.index_sampler(self._loader()), self._epochs[epoch])
         data_loader.pass_over_indices(iterator, self.handed - epoch, self.handed)
-        self.workers.ask_for_reports(iterator)
-        self.workers.tell(iterator, self._generators)
+        self.workers.tell(iterator, start["generators"])
 
 
 def positions() -> list[dict[str, Any]]:
@@ -145,9 +153,19 @@ def restore(saved: Sequence[Mapping[str, Any]]) -> None:
         for loader in alike:
             present = data_loader.watcher_of(vars(loader).get(position["attribute"]))
             if present is None or (present.seed, present.handed) != (position["seed"], position["handed"]):
-                before, found = _state_of(loader), EndlessPass(loader, position)
-                found.has_begun(data_loader.replace_iterator(loader, position["attribute"], found, position["seed"]))
-                _put_back(loader, before)
+                _replace_iterator(loader, position)
+
+
+def _replace_iterator(loader: Any, position: Mapping[str, Any]) -> None:
+    before = _state_of(loader)
+    first, states = position.get("changed workers") or (position["handed"], position["generators"])
+    found = EndlessPass(loader, {**position, "handed": first, "generators": states})
+    iterator = data_loader.replace_iterator(loader, position["attribute"], found, position["seed"])
+    found.has_begun(iterator)
+    progress = ReplayProgress(lambda: found.name, position["handed"] - first)
+    for taken, _ in enumerate(itertools.islice(iterator, position["handed"] - first), 1):
+        progress.after(taken)
+    _put_back(loader, before)
 
 
 def living_loaders() -> Iterator[Any]:

@@ -5,7 +5,7 @@ The DataLoaders underlying an iterable are identified as those that run while a 
 To fast-forward, a loader loads its first batch and returns it repeatedly as a placeholder ("stand-in") for the
 following batches, so that every wrapper counts as it did before. Meanwhile the sampler's indices are discarded. The
 last batches are really loaded, after the workers have received the RNG state that they had before those batches.
-Nothing is skipped if a wrapper keeps the batches (``kept``).
+Nothing is skipped if a wrapper keeps the batches (``kept``), or if loading changes the workers' datasets (``drift``).
 
 A pass is saved as its beginning and its number of batches, wherever the script has begun it. If a new process has
 another pass in its place, such as the one that its setup code has begun, that iterator begins the saved pass instead.
@@ -27,9 +27,11 @@ from typing import Any
 
 from torch.utils.data import IterableDataset
 
+from seamark._base.ladder import Obstacle, Rung
 from seamark._state.encoding import from_bytes, to_bytes
+from seamark._state.known_losses import note_obstacle
 from seamark._state.loaders.batch_digest import digest_of_batch
-from seamark._state.loaders.counters import counters_of, generators_in, numbers_of, set_numbers
+from seamark._state.loaders.counters import counters_of, generators_in, numbers_of, set_numbers, shared_epochs_of
 from seamark._state.loaders.kept import KeptBatches
 from seamark._state.loaders.orders import orders_of, put_back_orders
 from seamark._state.loaders.replay import ReplayProgress
@@ -102,7 +104,7 @@ class Pass:
     Args:
         loader: the DataLoader that is about to start the pass.
         workers: the loader's workers, running or about to start.
-        running: the seed and RNG states of persistent workers that served an earlier pass.
+        running: the seed and whole states of persistent workers that served an earlier pass.
 
     Attributes:
         serial: tells this pass from all others of the process.
@@ -123,6 +125,8 @@ class Pass:
         self.serial = next(_serials)
         _living[self.serial] = self
         self.is_in_order = getattr(loader, "in_order", True)
+        if workers.count > 1 and not self.is_in_order and taking_passes():
+            note_obstacle(Obstacle(f"in_order=False in {self.name}", Rung.ANCHOR, is_certain=False))
         self.can_skip = not isinstance(loader.dataset, IterableDataset) and self.is_in_order
         self.is_persistent = bool(loader.persistent_workers)
         self.kept = KeptBatches(has_workers=bool(workers.count))
@@ -131,6 +135,7 @@ class Pass:
         self.owner: Callable[[], Passes | None] = lambda: None
         self._begin = {"random": get_random_numbers(), "counters": counters_of(loader), "running": running}
         self._begin["orders"] = orders_of(loader)
+        self._begin["shared epochs"] = shared_epochs_of(loader)
         self._packed_begin = b""
         self._loader, self._numbers = weakref.ref(loader), dict[str, Any]()
         self._held = None if self.is_persistent else loader
@@ -190,6 +195,9 @@ class Pass:
             batch = self.kept.load(self.handed, original, iterator) if self.kept.is_possible else original(iterator)
         except StopIteration:
             self.has_ended = True
+            if self.is_persistent:
+                # A snapshot then finds the answers without waiting, even if the workers have been killed since.
+                self.workers.ask(iterator)
             raise
         except Exception:
             # The script may catch the error of a sample, and go on with the next batch.
@@ -263,6 +271,7 @@ class Pass:
         if self.can_skip and (STEPS.is_observed or STEPS.is_traced or self.workers.count or not self._issued):
             self._orders[self._issued] = _digest_of_indices(indices)
         self._issued += 1
+        self.workers.tasks += 1
         return indices
 
     def receive(self, iterator: Any, original: Callable[[Any], Any]) -> Any:
@@ -339,6 +348,8 @@ class Pass:
             "orders": dict(self._orders),
             "handed before": self.handed_before,
             "has ended": self.has_ended,
+            # A worker shows a drift with its second batch at the earliest.
+            "may drift": self.workers.has_drift or 0 < self.handed <= self.workers.count,
         }
 
     def packed_alone(self) -> Saved:
@@ -362,7 +373,7 @@ class Pass:
     def go_back_to(self, saved: Mapping[str, Any] | None, length: int, *, skips: bool) -> None:
         """Prepares to fast-forward to ``saved``. If that is None, the pass had ended after ``length`` batches."""
         self._saved, before = saved, BatchForm.saved_in(saved)
-        needs_each_batch = saved is not None and "kept" in saved
+        needs_each_batch = saved is not None and ("kept" in saved or saved.get("may drift"))
         if skips and self.can_skip and not needs_each_batch and not (before and before.is_resized_to(self.batching)):
             # One batch is loaded first, for a stand-in.
             self._jump = range(self.handed + 1, saved["first real"] if saved else length)

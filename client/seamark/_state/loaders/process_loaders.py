@@ -1,8 +1,8 @@
 """Tracks the persistent workers of all DataLoaders in the process, including evaluation loaders.
 
-Persistent workers draw a random number when they start, and never again. Their own RNG state carries over from pass to
-pass. So a snapshot records the workers that were running, and a new process starts them in that state at their next
-pass.
+Persistent workers draw a random number when they start, and never again. Their own RNG state and what they have
+changed in their datasets carry over from pass to pass. So a snapshot records the workers that were running, and a new
+process starts them in that state at their next pass.
 """
 
 from __future__ import annotations
@@ -14,9 +14,11 @@ from typing import Any, NamedTuple
 
 from torch.utils.data import DataLoader
 
+from seamark._base.ladder import Obstacle, Rung
 from seamark._state.encoding import from_bytes
+from seamark._state.known_losses import note_obstacle
 from seamark._state.loaders.batch_digest import digest_of_batch
-from seamark._state.loaders.counters import put_back_counters
+from seamark._state.loaders.counters import put_back_counters, put_back_shared_epochs
 from seamark._state.loaders.endless import EndlessPass, living_loaders
 from seamark._state.loaders.orders import put_back_orders
 from seamark._state.loaders.passes import Pass, kind_of_loader, taking_passes, without_batch_size
@@ -24,7 +26,6 @@ from seamark._state.loaders.workers import States, Workers
 from seamark._state.random_numbers import put_back_random_numbers
 from seamark._state.variables.kinds import attributes_of
 from seamark._torch import data_loader
-from seamark._worker.connection.notices import tell_user
 
 
 class SavedWorkers(NamedTuple):
@@ -87,10 +88,11 @@ def running_workers() -> list[tuple[Any, ...]]:
         if iterator is None or known.is_stale or known.has_owner():
             continue
         watcher = data_loader.watcher_of(iterator)
+        states = dict(watcher.workers.latest) if watcher else {}
         # To wait for a loader from which each step takes a batch would undo its loading ahead.
-        if watcher and (known.counted == before or known.counted[0] != before[0]):
-            watcher.workers.settle(iterator)
-        found.append((*known.name, data_loader.seed_of(iterator), dict(watcher.workers.latest) if watcher else {}))
+        if watcher and (watcher.has_ended or known.counted == before or known.counted[0] != before[0]):
+            states = watcher.workers.settled_states(iterator)
+        found.append((*known.name, data_loader.seed_of(iterator), states))
     return found + [
         tuple(saved) for saved, owners in _unclaimed if not owners or any(owner() is not None for owner in owners)
     ]
@@ -136,15 +138,15 @@ def _begin_pass(loader: Any, iterate: Callable[[Any], Any]) -> Any:
         _prepare_workers(loader, begin)
     if begin:
         put_back_counters(loader, begin["counters"])
+        put_back_shared_epochs(loader, begin.get("shared epochs", {}))
         put_back_orders(loader, begin["orders"])
         put_back_random_numbers(begin["random"])
-    workers, running = Workers(loader.num_workers), None
+    workers, running = Workers(loader), None
     if (iterator := data_loader.persistent_iterator(loader)) is not None:
         if earlier := data_loader.watcher_of(iterator):
             workers = earlier.workers
-            workers.settle(iterator)
-            workers.forget_pass()
-        running = data_loader.seed_of(iterator), dict(workers.latest)
+        running = data_loader.seed_of(iterator), workers.settled_states(iterator)
+        workers.forget_pass()
     found = EndlessPass(loader) if is_endless and not running else Pass(loader, workers, running)
     if passes:
         passes.prepare(found, loader)
@@ -168,13 +170,14 @@ def _prepare_workers(loader: Any, begin: dict[str, Any] | None) -> None:
     if begin or claimed or not is_new:
         data_loader.stop_workers(loader)
     if running := begin["running"] if begin else claimed and claimed[2:]:
-        starting = Pass(loader, Workers(loader.num_workers), None)
+        starting = Pass(loader, Workers(loader), None)
         starting.workers.tell(data_loader.start_workers(loader, starting, running[0]), running[1])
 
 
 def _has_workers(loader: Any, saved: SavedWorkers) -> bool:
-    found = data_loader.watcher_of(data_loader.persistent_iterator(loader))
-    return found is not None and found.has_ended and (found.seed, found.workers.latest) == saved[2:]
+    iterator = data_loader.persistent_iterator(loader)
+    found = data_loader.watcher_of(iterator)
+    return found is not None and found.has_ended and (found.seed, found.workers.settled_states(iterator)) == saved[2:]
 
 
 def _claim(known: _Known) -> SavedWorkers | None:
@@ -204,7 +207,5 @@ def _name_of(loader: Any) -> tuple[str, int]:
 
 def _name_other_kind(dataset: object) -> None:
     if taking_passes() is None:
-        tell_user(
-            f"the loader of {type(dataset).__name__} is not torch's own, so no snapshot contains the state of its "
-            "persistent workers, and a failure may change the result: set persistent_workers=False for it"
-        )
+        cause = f"the persistent workers that load {type(dataset).__name__}, which are not torch's own"
+        note_obstacle(Obstacle(cause, Rung.REPLAY, is_certain=False))
