@@ -7,7 +7,7 @@ import functools
 import gc
 import weakref
 from collections.abc import Callable, Iterator, MappingView
-from typing import Any
+from typing import Any, cast
 
 from torch.utils.data import DataLoader
 
@@ -39,6 +39,10 @@ class _Weak:
 class _Items(Epoch[Any]):
     def _new_passes(self) -> Passes:
         return Passes(is_in_snapshots=False)
+
+    @property
+    def _stateful_loader(self) -> object:
+        return cast(FollowedIterator, self._loader).source
 
     def is_at(self, position: Position) -> bool:
         """Whether the last item is that of ``position``, as far as their numbers and digests show."""

@@ -20,7 +20,7 @@ from torch.utils.data import IterableDataset
 from seamark._state.known_losses import note_lost
 from seamark._state.loaders import replay
 from seamark._state.loaders.batch_digest import TracedBatch, digest_of_batch
-from seamark._state.loaders.counters import counters_of, put_back_counters
+from seamark._state.loaders.counters import counters_of, note_first_numbers, put_back_counters
 from seamark._state.loaders.passes import Passes
 from seamark._state.loaders.process_loaders import watch_loaders
 from seamark._state.loaders.repeatability import Load, Variation, variation_of
@@ -108,6 +108,10 @@ class Batches[Batch]:
         self._needs_later_state = False
         self._side_effects: SideEffects | None = None
         self._undoes_side_effects = False
+        self._before_state: SideEffects | None = None
+        """The loader's attributes from before it has loaded a state, while `go_to` may have to try without one."""
+        self._is_from_state = False
+        """Whether the epoch's passes have begun at a loaded state, and so can't stand for the epoch's beginning."""
         self._keeps_batches = False
         """Whether the iterable caches and repeats earlier batches, which must then be reloaded identically."""
         self._has_other_kept_batches = False
@@ -133,6 +137,7 @@ class Batches[Batch]:
             self._position = self._position._replace(draws=position.draws, digests=position.digests)
             if self._has_other_kept_batches:
                 self._note_lost(f"the random numbers of the batches that {self._name} keeps and repeats")
+        self._before_state = None
         if before:
             put_back_random_numbers(before)
 
@@ -169,6 +174,7 @@ class Batches[Batch]:
             before.epoch + 1, 0, before.total, generator=before.generator, rank=before.rank, division=before.division
         )
         self._batches, self._passes, self._seconds = None, Passes(), 0.0
+        self._is_from_state = False
         return next(self)
 
     def skip(self, count: int) -> None:
@@ -184,7 +190,7 @@ class Batches[Batch]:
         if not self._passes.are_skipping and not _has_state(self._loader):
             seconds = max([self._loading_seconds(), *(found.busy_seconds for found in self._passes)])
             replay.announce(self._name, seconds)
-        return self._position._replace(passes=self._passes.packed())
+        return self._position if self._is_from_state else self._position._replace(passes=self._passes.packed())
 
     def _loading_seconds(self) -> float:
         """Returns the time that this rank would wait for the batches of the epoch again."""
@@ -209,6 +215,11 @@ class Batches[Batch]:
         """The script's iterable, unwrapped if the loader is a Seamark proxy."""
         is_seamarks = type(self._loader).__module__.startswith("seamark.")
         return getattr(self._loader, "value", self._loader) if is_seamarks else self._loader
+
+    @property
+    def _stateful_loader(self) -> object:
+        """The object whose ``load_state_dict`` the loader passes on."""
+        return getattr(self._loader.load_state_dict, "__self__", None)  # type: ignore[attr-defined]
 
     @property
     def _name(self) -> str:
@@ -251,6 +262,7 @@ class Batches[Batch]:
         if (restore := self.restore_data) and on_all_ranks(self._can_begin_again()):
             # A callback may have shuffled or resampled the dataset in an earlier epoch, which is not repeated.
             self.restore_data = None
+            self._unload_state()
             restore()
             return self._return_to(wanted, on_all_ranks)
         variation = Variation.UNEXPLAINED
@@ -315,10 +327,24 @@ class Batches[Batch]:
         if self._can_begin_again():
             self._batches, self._passes, self._position = None, self._new_passes(), self._position._replace(taken=taken)
         self._passes.go_back_to(None if taken else wanted.passes, skips=skips)
+        self._is_from_state = bool(taken)
+        self._unload_state()
         if state is not None:
-            self._loader.load_state_dict(copy.deepcopy(state))  # type: ignore[attr-defined]
+            self._load_state(state)
         elif not wanted.passes:
             self._start_persistent_workers()
+
+    def _load_state(self, state: Any) -> None:
+        # The state may prove inexact. The next try must then find the loader as it is now.
+        self._before_state = SideEffects.of_loader(self._stateful_loader)
+        note_first_numbers(self._loader)
+        note_first_numbers(self._stateful_loader)
+        self._loader.load_state_dict(copy.deepcopy(state))  # type: ignore[attr-defined]
+
+    def _unload_state(self) -> None:
+        if self._before_state is not None:
+            self._before_state.undo()
+            self._before_state = None
 
     def _advance(self, until: int, wanted: Position) -> bool:
         """Discards batches until ``until`` are consumed in this epoch. Returns whether they match the originals."""
@@ -493,7 +519,7 @@ class Batches[Batch]:
             self._generator.manual_seed(mixed_seed(self._position.generator or 0, epoch, 0))
         self._batches = iter(self._loader)
         if self._later_state and self._side_effects is None:
-            self._side_effects = SideEffects(self._batches)
+            self._side_effects = SideEffects.of_generators(self._batches)
         self._is_plain = self._wraps_builtin = False
         if not self._position.taken and _has_state(self._loader) and not self._position.states:
             # Without this entry, a later state would count as the first one, and not be compared.

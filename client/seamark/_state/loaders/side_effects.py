@@ -1,6 +1,7 @@
-"""Takes back what a generator in a loop's header notes in other objects for each batch, such as a meter's entry.
+"""Takes back what a try at fast-forwarding has changed in the attributes of some objects.
 
-Such a generator may count on the loop's body to run between two batches, which fast-forwarding leaves out.
+A generator in a loop's header may note something for each batch, such as a meter's entry, and count on the loop's body
+to run between two batches. A loader that has loaded a state may not begin its next pass as a new one would.
 """
 
 from __future__ import annotations
@@ -9,11 +10,14 @@ import copy
 import gc
 import itertools
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from types import GeneratorType
 from typing import Any
 
+from torch.utils.data import DataLoader, Dataset, Sampler
+
 from seamark._base.user_code import is_users_class
+from seamark._state.loaders.counters import parts_of_loader
 from seamark._state.variables.kinds import TRAINING_CLASSES, attributes_of
 
 CONTAINERS = (dict, defaultdict, list, set)
@@ -22,12 +26,24 @@ MOST_ITEMS = 10_000
 
 
 class SideEffects:
-    """The attributes of the objects that the generators in ``iterator`` were given, as they are now."""
+    """The attributes of ``things``, as they are now."""
 
-    def __init__(self, iterator: object) -> None:
-        owners = [attributes_of(thing) for thing in _arguments_of(iterator) if _may_keep_notes(thing)]
+    def __init__(self, things: Iterable[object]) -> None:
+        owners = [attributes_of(thing) for thing in things]
         inner = [value for owner in owners for value in owner.values() if type(value) in CONTAINERS]
         self._contents = [(each, copy.copy(each)) for each in (*owners, *inner) if len(each) <= MOST_ITEMS]
+
+    @classmethod
+    def of_generators(cls, iterator: object) -> SideEffects:
+        """Records the objects that the generators in ``iterator`` were given."""
+        return cls(filter(_may_keep_notes, _arguments_of(iterator)))
+
+    @classmethod
+    def of_loader(cls, loader: object) -> SideEffects:
+        """Records ``loader`` and its samplers and datasets."""
+        return cls(
+            part for _, part in parts_of_loader(loader) if issubclass(type(part), DataLoader | Dataset | Sampler)
+        )
 
     def __bool__(self) -> bool:
         return bool(self._contents)

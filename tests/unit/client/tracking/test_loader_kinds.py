@@ -265,11 +265,14 @@ def steps_over(epoch, count: int = 60) -> list:
     ]
 
 
-def rest_after_resume(make, taken: int) -> tuple[list, list, Epoch]:
+def rest_after_resume(make, taken: int, *, saves_each_step: bool = False) -> tuple[list, list, Epoch]:
     """Returns the batches after the first ``taken`` without a fault and after one, and the resumed epoch."""
     forget_losses()
     first, again = Epoch(make(), 0, 0), Epoch(make(), 0, 0)
-    steps_over(first, taken)
+    for _ in range(taken):
+        steps_over(first, 1)
+        if saves_each_step:
+            first.position()
     position, states = first.position(), get_random_numbers()
     wanted = steps_over(first)
     again.go_before_last(position, bool)
@@ -294,6 +297,31 @@ def test_random_items_that_a_cycle_keeps_without_their_loader_are_a_known_loss()
     wanted, found, _ = rest_after_resume(lambda: Beside(repeat, 4), 41)
     assert found != wanted
     assert known_losses()
+
+
+class InexactState(DataLoader):
+    """As litdata's mixture: its state is not exact, and after loading one it does not begin the next epoch."""
+
+    epoch, start, is_restored = 0, 0, False
+
+    def __iter__(self):
+        if not self.is_restored:
+            self.epoch += 1
+            self.start = 0
+        for self.taken in range(self.start + 1, 30):  # noqa: B020
+            yield [torch.tensor([self.epoch, self.taken])]
+
+    def state_dict(self):
+        return self.epoch, self.taken - 1
+
+    def load_state_dict(self, state):
+        self.epoch, self.start = state
+        self.is_restored = True
+
+
+def test_a_state_that_has_proved_inexact_leaves_nothing_behind() -> None:
+    wanted, found, _ = rest_after_resume(lambda: InexactState([]), 14, saves_each_step=True)
+    assert (found, known_losses()) == (wanted, ())
 
 
 def test_the_last_batch_of_a_wrapper_that_loads_ahead_needs_no_replay(caplog) -> None:
