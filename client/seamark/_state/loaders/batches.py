@@ -294,7 +294,8 @@ class Batches[Batch]:
             SUSPECTS.add_unseeded(self._name)
             return True
         is_rounded = SUSPECTS.is_other_machine and self._traced[1].has_floats
-        return self._has_same_indices and (variation is Variation.STAMPS or is_rounded)
+        may_be_simulated = bool(SUSPECTS.simulators)
+        return self._has_same_indices and (variation is Variation.STAMPS or is_rounded or may_be_simulated)
 
     def _reaches(
         self, wanted: Position, until: int, start: tuple[int, Any] | None, *, skips: bool = False, is_last: bool = False
