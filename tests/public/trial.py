@@ -16,6 +16,7 @@ from public.in_use import Colleague
 from public.trainings import TWO_RANKS, Training
 from public.wandb_curves import wandb_points
 from recipes.full_host import ROOM
+from seamark._base.ladder import FALLS_BACK
 from seamark._verifying.digests import digests_of
 from seamark._verifying.output_files import contents_of
 from support.curves import curves_in
@@ -177,7 +178,8 @@ def try_training(training: Training, home: Path) -> tuple[bool, str]:
     passes = (plain / "passes").stat().st_size
     repeated = (disturbed / "passes").stat().st_size - passes
     has_resumed = (0.25 * passes if training.moves else 0) <= repeated < killed_pass
-    is_right = codes == [STOPPED, 0] and not differing and has_resumed
+    falls = [words for words in FALLS_BACK.values() if words in terminal]
+    is_right = codes == [STOPPED, 0] and not differing and has_resumed and not falls
     lines = [
         f"exit codes {codes}; {repeated} of {passes} backward passes repeated; "
         f"{len(differing)} of {len(expected)} values differ"
@@ -186,6 +188,6 @@ def try_training(training: Training, home: Path) -> tuple[bool, str]:
         is_tight, room = judge_room(terminal)
         is_right = is_right and is_tight and not colleague.harm
         lines += [room, *sorted(colleague.harm)]
-    lines += dict.fromkeys(NOTES.findall(terminal))
+    lines += [*falls, *dict.fromkeys(NOTES.findall(terminal))]
     lines += [f"{name}: {found.get(name)} instead of {expected.get(name)}" for name in differing[:8]]
     return is_right, "\n  ".join(lines)
