@@ -115,14 +115,27 @@ def lines_of(path):
     return found
 
 
+NO_REPLAY = "from seamark._base import ladder; ladder.LONGEST_REPLAY = 0\n"
+
+
+def write_stream(script, mode, set_up=""):
+    set_up += OUT + f"log = gzip.open('a.gz', '{mode}')"
+    write(script, set_up, step=f"{NUMBERS}; {MOMENT}", end="epoch < 2 or log.close()")
+
+
 @pytest.mark.parametrize("mode", ["wt", "at"])
-def test_both_parts_of_a_stream_are_kept_and_named(trial, tmp_path, script, mode):
-    write(
-        script, OUT + f"log = gzip.open('a.gz', '{mode}')", step=f"{NUMBERS}; {MOMENT}", end="epoch < 2 or log.close()"
-    )
+def test_a_stream_has_each_step_once(trial, tmp_path, script, mode):
+    write_stream(script, mode)
+    killed_once(trial, out := tmp_path / "run", script)
+    assert [lines_of(path) for path in out.glob("a.gz*")] == [list(range(12))]
+
+
+@pytest.mark.parametrize("mode", ["wt", "at"])
+def test_without_a_replay_both_parts_of_a_stream_are_kept_and_named(trial, tmp_path, script, mode):
+    write_stream(script, mode, NO_REPLAY)
     out = tmp_path / "run"
     assert trial(out, script, kill_at=18) == KILLED
-    assert said(out, "keeps a.gz open")
+    assert said(out, "a.gz, which stays open")
     assert trial(out, script) == 0
     (earlier,) = out.glob("a.gz.before-step-*")
     step = int(earlier.name.rpartition("-")[2])
@@ -134,13 +147,12 @@ def test_a_stream_of_compiled_code_is_found_by_its_descriptor(trial, tmp_path, s
     set_up = "import ctypes; libc = ctypes.CDLL(None); log = libc.creat(b'native', 0o644)"
     write(script, set_up, step=f"libc.write(log, b'x', 1); {MOMENT}")
     killed_once(trial, out := tmp_path / "run", script)
-    (earlier,) = out.glob("native.before-step-*")
-    assert earlier.read_bytes() == 6 * b"x"
+    assert [path.read_bytes() for path in out.glob("native*")] == [12 * b"x"]
 
 
 def test_a_stream_comes_back_if_the_setup_fails_and_survives_a_kill_in_it(trial, tmp_path, script):
     fault = "os.environ.get('FAULT') and eval(os.environ['FAULT'])"
-    write(script, OUT + f"log = gzip.open('a.gz', 'wt'); {fault}", step=f"{NUMBERS}; {MOMENT}")
+    write(script, NO_REPLAY + OUT + f"log = gzip.open('a.gz', 'wt'); {fault}", step=f"{NUMBERS}; {MOMENT}")
     out = tmp_path / "run"
     assert trial(out, script, kill_at=18) == KILLED
     first = (out / "a.gz").read_bytes()

@@ -15,21 +15,20 @@ from support.standalone import SEAMARK
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(600)]
 
 SCRIPT = """
-import gzip, os, sys, torch, torch.distributed as dist
+import numpy, os, sys, torch, torch.distributed as dist
 os.makedirs("runs/a", exist_ok=True)
 os.chdir("runs/a")
 dist.init_process_group("gloo")
 model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(8, 1))
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-log = gzip.open(f"log{dist.get_rank()}.gz", "wt")
+log = numpy.memmap(f"log{dist.get_rank()}.dat", float, "w+", shape=1 << 20)
 for step in range(20):
     model(torch.ones(8)).sum().backward()
     optimizer.step()
-    log.write(f"{step}\\n")
+    log[step] = 1; log.flush()
     if step == 15 and "fails" in sys.argv:
         dist.barrier()
         raise ValueError("bad label")
-log.close()
 """
 TWO_RANKS = ("--nproc-per-node", "2")
 LAUNCHER = ("--", str(Path(sys.executable).with_name("torchrun")), "--standalone", *TWO_RANKS)
@@ -53,8 +52,8 @@ def run(home, *words):
 def test_the_ranks_share_a_note_about_their_files(tmp_path, ranks):
     terminal = run(tmp_path, *ranks, "src/train.py")
     assert "attached to the loop at src/train.py:9, and saves to _seamark-" in terminal
-    assert "the script keeps runs/a/log*.gz open" in terminal
-    assert re.findall(r"the script keeps (\S+) open", printed(tmp_path, "why")) == ["runs/a/log*.gz"]
+    assert "training changes runs/a/log*.dat in place" in terminal
+    assert re.findall(r"training changes (\S+) in place", printed(tmp_path, "why")) == ["runs/a/log*.dat"]
 
 
 def test_an_exception_on_all_ranks_is_printed_once_and_the_advice_names_its_state(tmp_path):

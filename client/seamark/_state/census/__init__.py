@@ -6,5 +6,6 @@ rule        the pure rules: a finding's rung, which queues feed the loop, and ho
 iterators   finds the iterators that advance without being counted
 handovers   records the work that the script gives to threads and processes, and the items that it takes from them
 threads     tells from a thread's stack what it is doing
+simulators  finds the environments whose state is in compiled code or in another process
 census      combines these modules for one training loop
 """

@@ -14,12 +14,21 @@ from typing import Any, Protocol
 
 from seamark._state.census import handovers, rule
 from seamark._state.census.handovers import HANDOVERS, Work
-from seamark._state.census.iterators import OldIterators, Taker, cause_of, is_restored_anyway, iterator_in, sources_of
+from seamark._state.census.iterators import (
+    OldIterators,
+    Taker,
+    belongs_to_script,
+    cause_of,
+    is_restored_anyway,
+    iterator_in,
+    sources_of,
+)
 from seamark._state.census.rule import SETUP, Finding, Intake, Unfinished
+from seamark._state.census.simulators import is_simulator, simulators_among
 from seamark._state.known_losses import note_obstacle
 from seamark._state.loaders.batches import Epoch
 from seamark._state.variables import input_files, kinds, leave_out
-from seamark._state.variables.baseline import Baseline, Node, Path, shown
+from seamark._state.variables.baseline import Baseline, Path, shown
 from seamark._worker.activity.steps import STEPS
 from seamark._worker.errors.suspects import SUSPECTS
 from seamark._worker.stops.preemption import has_sigterm
@@ -61,6 +70,7 @@ class Census:
         self.streams: Callable[[], Mapping[str, tuple[float, int]]] = dict
         self._start: LoopStart | None = None
         self._first_seen = weakref.WeakKeyDictionary[Any, int]()
+        self._has_taken = False
         self._put_off_at: float | None = None
         self._given_up: set[str] = set()
         """The names of the work that a snapshot has waited for in vain."""
@@ -71,9 +81,10 @@ class Census:
         handovers.install()
         HANDOVERS.thread = threading.get_ident()
         nodes = start.baseline.nodes.values()
-        SUSPECTS.add_simulators(shown(node.path) for node in nodes if _is_simulator(node))
+        simulators = dict.fromkeys(filter(is_simulator, nodes))
+        SUSPECTS.add_simulators(shown(node.path) for node in simulators)
         # What a dataset reads is a part of its loader's position.
-        _suspect_inputs((node.path, node.get()) for node in nodes if not node.is_data_set and not _is_simulator(node))
+        _suspect_inputs((node.path, node.get()) for node in nodes if not node.is_data_set and node not in simulators)
 
     # --- work in the background ----------------------------------------------------------------------------
 
@@ -116,6 +127,12 @@ class Census:
         # The last batch belongs to the next step. With several batches in a step, the true start is later.
         epoch_start = STEPS.ended - max(epoch.taken - 1, 0) if epoch else None
         _suspect_inputs(unsaved)
+        if not self._has_taken:
+            self._has_taken = True
+            # The baseline lacks what only the header of a loop uses.
+            for _, iterable in self.loops():
+                others = (thing for thing in sources_of(iterable).values() if not start.baseline.node_of(thing))
+                SUSPECTS.add_simulators(simulators_among(others))
         findings = [
             *self._iterators(start, unsaved, epoch),
             *self._results(unsaved),
@@ -132,7 +149,7 @@ class Census:
             return self.counter is not None and self.counter.has(iterator)
 
         @functools.cache
-        def sources() -> list[tuple[object, set[int]]]:
+        def sources() -> list[tuple[object, Collection[int]]]:
             # A counted iterator comes first, because it may outlive the loops that borrow it.
             takers = [*(self.counter.takers() if self.counter else ()), *self.loops()]
             if epoch:
@@ -148,7 +165,7 @@ class Census:
             if iterator is None or is_restored_anyway(iterator, path) or taker_of(iterator) is not None:
                 continue
             # No snapshot has a bound method, even if it has the position of that iterator.
-            if iterator is not thing or not is_counted(iterator):
+            if (iterator is not thing or not is_counted(iterator)) and belongs_to_script(start.baseline, path, thing):
                 yield Finding(cause_of(shown(path)), self._since(iterator), is_certain=inspect.isgenerator(iterator))
 
     def _results(self, unsaved: Iterable[tuple[Path, Any]]) -> Iterator[Finding]:
@@ -198,10 +215,3 @@ def _suspect_inputs(things: Iterable[tuple[Path, Any]]) -> None:
     """Names the inputs to the verdict. The script may read them in ways that the census does not see."""
     paths = (path for path, thing in things if kinds.is_input(thing) and not input_files.is_input_file(thing))
     SUSPECTS.add_possible(map(shown, paths), "snapshots don't contain the position of a queue, a pipe or a socket")
-
-
-def _is_simulator(node: Node) -> bool:
-    """Whether ``node`` is a compiled object or pipe that is an RL environment or at most two levels inside one."""
-    owners = filter(None, (node, node.parent, node.parent and node.parent.parent))
-    is_inside = any(kinds.is_environment(type(owner.get())) for owner in owners)
-    return is_inside and node.get() is not None and (kinds.is_compiled(node.get()) or kinds.is_input(node.get()))

@@ -14,11 +14,13 @@ from typing import Any
 
 from torch.utils.data import DataLoader, Dataset, Sampler
 
+from seamark._base.user_code import is_training_file
 from seamark._state.census.rule import SETUP, Finding
 from seamark._state.loaders.endless import EndlessPass
 from seamark._state.variables import kinds, leave_out
 from seamark._state.variables.baseline import Baseline, Node, Path, shown
 from seamark._state.variables.kinds import SCALARS, Kind
+from seamark._state.variables.losses import is_scripts_own
 from seamark._torch.data_loader import watcher_of
 from seamark._worker.errors.suspects import SUSPECTS
 
@@ -26,7 +28,7 @@ Taker = tuple[object, Any]
 """A running loop or the count of an iterator, and the iterable whose items it takes. A resume takes them again."""
 
 MOST_PARTS = 16
-"""The maximum number of nested iterators that `progress_of` looks at."""
+"""The maximum number of nested iterators that are looked at."""
 MOST_SOURCES, LONG = 2_000, 256
 """The maximum number of objects that `sources_of` looks at, and the length of the longest container that it opens."""
 _METHODS = (types.MethodWrapperType, types.BuiltinMethodType, types.MethodType)
@@ -46,41 +48,64 @@ def progress_of(iterator: Any) -> list[object]:
     It runs no code of the script, and keeps no object alive.
     """
     signs: list[object] = []
-    parts = [iterator]
-    for part in parts:
+    for part, members in _parts_of(iterator):
         if type(part) is types.GeneratorType:
             signs.append(_frame_bytes(part))
         elif type(part) is itertools.count:
             signs.append(repr(part))
         elif type(part).__module__ in ("builtins", "collections", "itertools"):
-            signs.append(operator.length_hint(part))
-        members = list(kinds.attributes_of(part).values()) or gc.get_referents(part)
-        if type(part) is not types.GeneratorType:
-            # A zip has its iterators in a tuple, and a cycle the items so far in a list.
-            signs += [len(each) for each in members if type(each) is list]
-            members += [each for group in members if type(group) is tuple for each in group[:MOST_PARTS]]
+            # A cycle has the items so far in a list.
+            signs += [operator.length_hint(part), *(len(each) for each in members if type(each) is list)]
         signs += [repr(each) if type(each) in (int, float) else id(each) for each in members]
+    return signs
+
+
+def _parts_of(iterator: Any) -> Iterator[tuple[Any, list[Any]]]:
+    """Yields an iterator and those inside of it, each with the objects that it refers to."""
+    parts = [iterator]
+    for part in parts:
+        # The first use of gi_frame changes a generator.
+        if type(part) is types.GeneratorType and part.gi_frame is None:
+            continue
+        members = list(kinds.attributes_of(part).values()) or gc.get_referents(part)
+        # A zip has its iterators in a tuple.
+        members += [each for group in members if type(group) is tuple for each in group[:MOST_PARTS]]
+        yield part, members
         inner = [each for each in members if issubclass(type(each), Iterator)]
         parts += inner[: MOST_PARTS - len(parts)]
-    return signs
+
+
+def belongs_to_script(baseline: Baseline, path: Path, thing: Any) -> bool:
+    """Whether the iterator ``thing``, which is at ``path`` or below, is the script's and not a library's counter."""
+    for part, _ in _parts_of(iterator_in(thing)):
+        if watcher_of(part) or (type(part) is types.GeneratorType and is_training_file(part.gi_code.co_filename)):
+            return True
+    return is_scripts_own(baseline, path) and _is_at(baseline, path, thing)
+
+
+def _is_at(baseline: Baseline, path: Path, thing: Any) -> bool:
+    """Whether ``thing`` is in the scope or the container in which ``path`` ends."""
+    if (holder := baseline.resolve(path[:-2])) is None or holder.parent is None:
+        members: Iterable[Any] = baseline.variables().get(path[0], {}).values()
+    else:
+        members = kinds.members(holder.get(), path[-2])
+    return any(member is thing for member in members)
 
 
 def _frame_bytes(generator: Any) -> bytes:
     """Returns a generator's memory. Since Python 3.15, nothing else shows the index of its loop over a list."""
-    # The first use of gi_frame changes that memory, and so do references to the generator.
-    if generator.gi_frame is None:
-        return b""
+    # References to the generator change its first bytes.
     first = max(object.__basicsize__, type(generator).__weakrefoffset__ + ctypes.sizeof(ctypes.c_void_p))
     return ctypes.string_at(id(generator) + first, generator.__sizeof__() - first)
 
 
-def sources_of(iterable: Any) -> set[int]:
-    """Returns the ids of an iterable, and of the objects from which it may take its items."""
+def sources_of(iterable: Any) -> dict[int, Any]:
+    """Returns an iterable and the objects from which it may take its items, by their ids."""
     waiting: list[tuple[Any, Collection[str] | None]] = [(iterable, None)]
-    found = set[int]()
+    found: dict[int, Any] = {}
     for thing, names in waiting:
         if type(thing) not in SCALARS and id(thing) not in found and len(found) < MOST_SOURCES:
-            found.add(id(thing))
+            found[id(thing)] = thing
             waiting += _members(thing, names)
     return found
 
@@ -122,27 +147,24 @@ class OldIterators:
             iterator = iterator_in(node.get())
             if iterator is None or is_restored_anyway(iterator, node.path) or counted(iterator):
                 continue
+            if not inspect.isgenerator(iterator):
+                # Its progress may be hidden.
+                SUSPECTS.add_possible([shown(node.path)], "snapshots may lack the position of this iterator")
             if progress_of(iterator) == first or _may_restart_at_iter(iterator):
-                if not inspect.isgenerator(iterator):
-                    SUSPECTS.add_possible([shown(node.path)], "snapshots don't contain the position of this iterator")
                 continue
             taker = taker_of(iterator)
             # The position of a later taker begins in the middle of the iterator.
             if taker is not None and self._first_takers.setdefault(node, weakref.ref(taker))() is taker:
                 continue
-            if self._is_held(node):
+            if self._is_held(node) and belongs_to_script(self._baseline, node.path, node.get()):
                 del self._first[node]
                 yield Finding(cause_of(shown(node.path)), SETUP, is_certain=True)
 
     def _is_held(self, node: Node) -> bool:
         """Whether the script may still use an object. The baseline keeps some alive that it has replaced."""
-        assert node.parent is not None
-        scope, *_, part, _ = node.path
-        if node.parent.parent is None:
-            members: Iterable[Any] = self._baseline.variables().get(scope, {}).values()
-        else:
-            members = kinds.members(node.parent.get(), part) if self._is_held(node.parent) else ()
-        return any(member is node.get() for member in members)
+        if node.parent is None:
+            return True
+        return self._is_held(node.parent) and _is_at(self._baseline, node.path, node.get())
 
 
 def cause_of(name: str) -> str:

@@ -93,6 +93,16 @@ def test_an_iterator_that_may_begin_a_new_pass_by_itself_is_only_a_suspect() -> 
     assert (loop.snapshot(), SUSPECTS.possible) == ([], ("root['passes']",))
 
 
+@pytest.mark.parametrize("is_old", [False, True])
+def test_a_counter_inside_of_a_library_is_no_finding(is_old) -> None:
+    figure = type("Figure", (), {"__module__": "numpy"})()
+    figure.ids = itertools.count()
+    loop = Loop(root := {"figure": figure} if is_old else {})
+    root["figure"] = figure
+    next(figure.ids)
+    assert loop.snapshot() == []
+
+
 def test_the_census_does_not_search_the_heap(monkeypatch) -> None:
     """So neither its size nor ``gc.freeze`` matters."""
     for name in ("get_objects", "get_referrers"):
@@ -160,6 +170,16 @@ def test_a_simulator_is_named_to_the_verdict_and_is_no_obstacle() -> None:
     game.reset()
     game.step()
     assert (loop.snapshot(), SUSPECTS.simulators) == ([], ("root.world", "root.frames"))
+
+
+def test_a_simulator_that_only_the_header_of_the_loop_uses_is_named_too() -> None:
+    def episodes(game):
+        while True:
+            yield game.step()
+
+    loop, header = Loop({}), episodes(Game())
+    loop.census.loops = lambda: [(loop, header)]
+    assert (loop.snapshot(), SUSPECTS.simulators) == ([], ("Game",))
 
 
 def test_a_task_of_the_loop_puts_off_snapshots_and_is_a_finding_if_it_never_ends(monkeypatch) -> None:
