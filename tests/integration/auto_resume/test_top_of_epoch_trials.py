@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from seamark._base.environment import RESTART_ALL_EXIT_CODE
 from support.trials import KILLED, notes, read
 
 SETUP = """\
@@ -106,6 +107,29 @@ def test_a_layer_that_the_epoch_has_unfrozen_has_its_first_weights(trial, tmp_pa
 def test_a_compiled_function_sees_its_first_weights(trial, tmp_path, script):
     setup = "score = torch.compile(lambda: model[0].weight.detach().sum(), backend='eager')\n"
     check_resumes(trial, tmp_path, script, setup + in_epochs("show(score())"), step=11)
+
+
+@pytest.mark.parametrize("leave", ["break", "return", "continue"])
+def test_a_resume_that_later_weights_lead_astray_falls_back(trial, tmp_path, script, leave):
+    # No watch sees a tensor that the script has in a variable of its own.
+    loops = textwrap.indent(in_epochs(f"if counter > 4:\n    {leave}"), "    ")
+    script.write_text(f"{SETUP}counter = model[1].num_batches_tracked\ndef main():\n{loops}main()\nfinish(model)\n")
+    plain, out = tmp_path / "plain", tmp_path / "out"
+    assert trial(plain, script, resumes=False) == 0
+    codes = [trial(out, script, kill_at=15), trial(out, script), trial(out, script)]
+    assert codes == [KILLED, RESTART_ALL_EXIT_CODE, 0], read(out)
+    assert read(out, "result") == read(plain, "result")
+
+
+def test_an_error_at_the_top_of_a_resumed_epoch_is_no_reason_to_fall(trial, tmp_path, script):
+    script.write_text(SETUP + in_epochs("if os.path.exists('../broken'):\n    raise OSError"))
+    out = tmp_path / "out"
+    assert trial(out, script, kill_at=15) == KILLED
+    (tmp_path / "broken").touch()
+    assert trial(out, script) == 1
+    (tmp_path / "broken").unlink()
+    assert trial(out, script) == 0
+    assert "falls back" not in read(out)
 
 
 KEPT = """\

@@ -205,13 +205,12 @@ def _headers_of(levels: Sequence[Level]) -> list[Taker]:
     return [(level, vars(level.source).get("value")) for level in levels]
 
 
-def missed_inner_loop(script: ScriptRun, level: Level) -> RestartAbort:
-    """Returns the error for a loop whose saved iteration has ended without reaching the saved position."""
+def missed_inner_loop(level: Level) -> str:
+    """Returns the clause for a loop whose saved iteration has ended without reaching the saved position."""
     inner = "".join(f" '{site}'" for site, _ in list(level.planned)[-1:])
-    return does_not_fit_script(
-        script,
+    return (
         f"an iteration of the loop at {level.site} has ended without reaching the saved iteration of the inner "
-        f"loop{inner}",
+        f"loop{inner}"
     )
 
 

@@ -74,3 +74,8 @@ def evaluate(frame: FrameType, text: str, closure: Callable[[], object] | None) 
     code: CodeType = list(codes_in(module))[2]
     function = FunctionType(code, frame.f_globals, closure=tuple(cells[name] for name in code.co_freevars))
     return function(*variables.values())
+
+
+def is_at_break_or_return(frame: FrameType) -> bool:
+    """Returns whether a frame that drops a loop's iterator does so on purpose, and not because of an exception."""
+    return dis.opname[frame.f_code.co_code[frame.f_lasti]] in ("POP_TOP", "POP_ITER")

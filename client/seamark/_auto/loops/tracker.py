@@ -53,6 +53,7 @@ from seamark._worker.activity.updates import UPDATES
 from seamark._worker.calls.running_calls import current_call, is_in_wrapped_function
 from seamark._worker.errors.hook_errors import contained
 from seamark._worker.stops import script_handlers
+from seamark._worker.stops.preemption import has_sigterm
 
 FAST_ITERATIONS, FAST_SECONDS = 1_000, 0.005
 """A loop that runs ``FAST_ITERATIONS`` times in ``FAST_SECONDS`` is assumed not to use torch, and runs untracked."""
@@ -304,6 +305,10 @@ class Tracker:
                 yield item.pop()
             level.is_exhausted = True
             self._after_last_iteration(level)
+        except GeneratorExit:
+            if level.saved and self._cursor and level is self._cursor.outermost:
+                self._note_early_exit(level, sys._getframe().f_back)
+            raise
         finally:
             self._leave(level)
 
@@ -336,7 +341,7 @@ class Tracker:
     def _before_iteration(self, level: Level) -> None:
         """Reports the boundary between two steps, if an update has followed the last one."""
         if level.saved:
-            _refuse(missed_inner_loop(self._run, level))
+            self._miss_position(level)
         level.executions.clear()
         level.ended, level.top = [], None
         self._discovery.cold -= level.to_warm
@@ -383,7 +388,7 @@ class Tracker:
 
     def _after_last_iteration(self, level: Level) -> None:
         if level.saved:
-            _refuse(missed_inner_loop(self._run, level))
+            self._miss_position(level)
         cursor, lifecycle = self._cursor, self._lifecycle
         if not (cursor and lifecycle and level.trains) or lifecycle.pending:
             return
@@ -630,6 +635,18 @@ class Tracker:
         # Code that runs again before the saved position may have made updates, which belong to no step.
         self._has_updated &= level.saved is not None
         return item
+
+    def _miss_position(self, level: Level) -> NoReturn:
+        """Falls back, or else refuses the state, because a loop's saved iteration has ended too soon."""
+        if self._lifecycle:
+            self._lifecycle.run.descent.miss_position(missed_inner_loop(level))
+        _refuse(does_not_fit_script(self._run, missed_inner_loop(level)))
+
+    def _note_early_exit(self, level: Level, frame: FrameType | None) -> None:
+        """Falls back if the script has decided to leave its training loop before the saved position."""
+        is_stopped = script_handlers.stop_request() or has_sigterm()
+        if self._lifecycle and frame and headers.is_at_break_or_return(frame) and not is_stopped:
+            self._lifecycle.run.descent.miss_position(f"the script has left the loop at {level.site}")
 
     def _give_up(self, reason: str) -> None:
         assert self._cursor is not None
