@@ -122,9 +122,13 @@ def outside_of_transforms() -> Iterator[None]:
 
 
 def _is_called_by_seamark(frame: FrameType | None) -> bool:
-    while frame and frame.f_globals.get("__name__", "").startswith("torch."):
+    while frame and _package_of(frame) == "torch":
         frame = frame.f_back
-    return frame is not None and frame.f_globals.get("__name__", "").startswith("seamark.")
+    return frame is not None and _package_of(frame) == "seamark"
+
+
+def _package_of(frame: FrameType) -> str:
+    return str(frame.f_globals.get("__name__")).partition(".")[0]
 
 
 def _entries_of_compiled_code() -> list[CodeType]:
