@@ -6,7 +6,6 @@ from pathlib import Path
 
 import pytest
 
-from seamark._state.variables.variables import CURE
 from support.proofs import SEED, size
 from support.torch_versions import HAS_FSDP2_ON_CPUS
 from support.tracked_jobs import digests, repeated_steps, steps_for, train_plainly, train_tracked
@@ -46,5 +45,4 @@ def check(plain: Path, kinds: tuple[str, ...], out: Path, terminal: str) -> None
         assert digests(out, kind) == digests(plain, kind), f"{kind}\n{terminal}"
         assert len(list(out.glob(f"fault_{kind}_*"))) == FAULTS
         assert max(repeated) <= 1, kind
-    # It ends each warning about state that a failure would lose.
-    assert CURE not in terminal
+    assert "snapshots lack" not in terminal

@@ -5,8 +5,9 @@ is saved once it differs from its value at the start of the run. Tensors always 
 keep the value that the new process gives them, which may be a different file descriptor or start time. The items
 of a ``defaultdict`` may also be plain objects, such as meters, because its factory can create them again.
 
-Any other attribute is *opaque*. Changes inside it are tracked like changes to a script's variables. If an opaque
-attribute is replaced, the verdict on a resume names it.
+Any other attribute is *opaque*. Changes inside it are tracked like changes to a script's variables. So is a
+container that has become too large or has got other objects. If any other opaque attribute is replaced, the verdict on
+a resume names it.
 
 ``_state/variables`` can't replace this module. With the trainer's objects as roots of its baseline, a Lightning run
 that started from its own checkpoint resumes with other weights
@@ -32,6 +33,7 @@ from seamark._base.user_code import is_users_function
 from seamark._state.state_dicts import unprepared
 from seamark._state.stateful import as_value
 from seamark._state.variables import first_use, kinds, leave_out
+from seamark._state.variables.baseline import LONG
 from seamark._state.variables.growth import GROWTH, is_never_shortened
 from seamark._torch.hooks import never_compiled
 from seamark._torch.modules import all_buffers
@@ -39,13 +41,14 @@ from seamark._torch.tensors import local
 from seamark._worker.errors.suspects import SUSPECTS
 
 MOST_VALUES = 10_000
-"""The max values per attribute; more take too long to encode in each step. 100 scalars in a list count as one."""
+"""The values above which only snapshots save an attribute, as a variable. 100 scalars in a list count as one."""
 SCALARS = {type(None), bool, int, float, str, bytes}
 SEQUENCES = {kind.__name__: kind for kind in (list, tuple, set, deque)}
 MAPPINGS = {kind.__name__: kind for kind in (dict, OrderedDict, Counter, defaultdict)}
 FACTORIES = {kind.__name__: kind for kind in (list, set, dict, int, float)}
 TRACKED = (nn.Module, torch.optim.Optimizer, LRScheduler)
 LOST = " lost"
+AS_VARIABLES = " as variables"
 
 
 class Holder(NamedTuple):
@@ -71,11 +74,14 @@ class AttributeState:
 
     Attributes:
         objects: the additional models, optimizers and LR schedulers found among the attributes, by name.
+        as_variables: by path, the attributes that `state_dict` has only named. The caller saves this dict as a
+            variable and then empties it, and restores it before `load_state_dict`.
         restored_names: the attributes of instances of the script's classes that the latest load has found saved.
     """
 
     def __init__(self, holders: Mapping[str, Holder], tracked: Iterable[Any]) -> None:
         self.objects: dict[str, Any] = {}
+        self.as_variables: dict[str, Any] = {}
         self.restored_names: list[str] = []
         self._holders: dict[str, Holder] = {}
         self._left_out = leave_out.left_out()
@@ -115,6 +121,7 @@ class AttributeState:
     def state_dict(self) -> dict[str, Any]:
         """The attributes that have changed, by their paths."""
         state: dict[str, Any] = {LOST: [*self._lost]}
+        variables = []
         for path, is_wanted, value in self._attributes():
             if path in self._handed_over and self._handed_over[path] is value:
                 continue
@@ -127,21 +134,33 @@ class AttributeState:
                 if is_wanted or now.has_tensors or first is None or first.has_tensors or now.value != first.value:
                     state[path] = now.value
             elif (first is None or now.value != first.value) and path not in self._lost:
-                state[LOST].append(path)
-        return state
+                if self._is_variable(path, value):
+                    self.as_variables[path] = value
+                    variables.append(path)
+                else:
+                    state[LOST].append(path)
+        return state | ({AS_VARIABLES: variables} if variables else {})
+
+    def _is_variable(self, path: str, value: Any) -> bool:
+        """Whether an opaque attribute is data. A framework's short containers hold its own objects, such as hooks."""
+        if type(value) not in (*kinds.CONTAINERS, *MAPPINGS.values(), np.ndarray):
+            return False
+        is_long = (value.size if type(value) is np.ndarray else len(value)) > LONG
+        return is_long or _is_of_scripts_class(self._holders[path.rpartition(".")[0]].thing)
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Restores the attributes. Containers and tensors are updated in place, since they may be aliased."""
-        self._lost = list(state[LOST])
+        variables = state.get(AS_VARIABLES, [])
+        self._lost = [*state[LOST], *(path for path in variables if path not in self.as_variables)]
         # A hook that runs again may have changed an attribute which had its first value when the state was saved.
         firsts = ((path, self._first.get(path), value) for path, _, value in self._attributes())
         unchanged = {
             path: first.value
             for path, first, value in firsts
-            if first and not first.is_opaque and not first.has_tensors and path not in self._lost
+            if first and not first.is_opaque and not first.has_tensors and path not in (*self._lost, *variables)
             if _read(value).has_tensors or _read(value).value != first.value
         }
-        markers = self._markers(state)
+        markers = self._markers()
         self.restored_names = []
         for path, saved in (unchanged | dict(state)).items():
             owner, _, name = path.rpartition(".")
@@ -154,15 +173,34 @@ class AttributeState:
                 attributes[name] = decoded(saved, attributes.get(name))
                 if path in state and _is_of_scripts_class(self._holders[owner].thing):
                     self.restored_names.append(path)
+        for path in variables:
+            if path in self.as_variables:
+                self._take_variable(path)
+
+    def _take_variable(self, path: str) -> None:
+        """Gives an attribute its value from `as_variables`. A container is updated in place."""
+        owner, _, name = path.rpartition(".")
+        if self._left_out.covers(path):
+            SUSPECTS.add_lost([path], leave_out.REASON)
+        elif owner in self._holders:
+            attributes, value = vars(self._holders[owner].thing), self.as_variables[path]
+            present = attributes.get(name)
+            if type(present) is type(value) and isinstance(value, dict | list | set | deque):
+                keys = list(value) if isinstance(value, dict) else None
+                kinds.replace(present, keys, list(value.values() if isinstance(value, dict) else value))
+                value = present
+            attributes[name] = self.as_variables[path] = value
+            if _is_of_scripts_class(self._holders[owner].thing):
+                self.restored_names.append(path)
 
     def _is_unbounded(self, path: str, value: Any) -> bool:
         owner, _, name = path.rpartition(".")
         return is_never_shortened(value, name, first_use.files_of(type(self._holders[owner].thing)))
 
-    def _markers(self, state: Mapping[str, Any]) -> set[str]:
+    def _markers(self) -> set[str]:
         """Returns the attributes whose saved values would keep the script from creating a lost one again."""
         found = set()
-        for owner, _, name in (path.rpartition(".") for path in state[LOST]):
+        for owner, _, name in (path.rpartition(".") for path in self._lost):
             thing = self._holders[owner].thing if owner in self._holders else None
             if thing is not None and vars(thing).get(name) is None:
                 code = first_use.of_class(type(thing))

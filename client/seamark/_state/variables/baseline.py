@@ -345,8 +345,9 @@ class Baseline:
             self._distant.append(node)
 
     def _reach_file_of(self, node: Node, iterator: Any) -> None:
-        """Gives the file of a CSV reader a path, so that its position is saved."""
-        if (file := input_files.file_of_reader(iterator)) is not None:
+        """Gives the file of a CSV reader a path, so that its position stands for the reader's."""
+        # That number can't be set, so a script that uses it needs a reader that has read the same rows.
+        if (file := input_files.file_of_reader(iterator)) is not None and not self.scopes.is_mentioned("line_num"):
             node.holders[SLOTS] = Contents(node, SLOTS, {"file": self._reach(file, node, (SLOTS, "file"))})
 
     def _watch_data(self, node: Node, thing: Any) -> None:
@@ -503,6 +504,11 @@ class Baseline:
             self._has_freed.clear()
             quiet, self._quiet = self._quiet, []
             for holder in quiet:
+                if holder.part in (ITEMS, SEQUENCE) and kinds.length(holder.node.get(), holder.part) > len(
+                    holder.first
+                ):
+                    self._busy.append(holder)
+                    continue
                 now = kinds.contents(holder.node.get(), holder.part)
                 holder.ids = list(map(id, now.values()))
                 (self._busy if holder.changed_keys(now) or holder.removed_keys(now) else self._quiet).append(holder)

@@ -48,9 +48,10 @@ def is_input_file(thing: Any) -> bool:
 
 
 def file_of_reader(thing: Any) -> Any:
-    """Returns the input file of a ``csv.reader`` or ``csv.DictReader``, which read no line ahead. Otherwise None."""
+    """Returns the uncompressed file of a ``csv.reader`` or ``DictReader``, which read no line ahead, or None."""
     reader = vars(thing).get("reader") if issubclass(type(thing), csv.DictReader) else thing
-    return next(filter(is_input_file, gc.get_referents(reader)), None) if type(reader) is _CSV_READER else None
+    files = filter(is_input_file, gc.get_referents(reader)) if type(reader) is _CSV_READER else ()
+    return next((file for file in files if type(_binary(file)) is io.BufferedReader), None)
 
 
 def read_header(reader: Any) -> None:
@@ -68,6 +69,11 @@ def position_in(file: Any) -> int | None:
         return int(file.tell())
     except OSError:
         return _position_after_next(file) if type(file) is io.TextIOWrapper else None
+
+
+def bytes_read(file: Any) -> int:
+    """Returns how far an input file has read, with what it has read ahead. Any file has this, unlike a position."""
+    return int(_binary(file).tell())
 
 
 def packed_file(file: Any) -> tuple[Any, ...] | None:

@@ -69,6 +69,7 @@ class VariableReader:
         lost: the variables and attributes that could not be given their values, and what that means.
         left_as_made: those that are left as the setup made them, because they belong to a value that is missing.
         files: the path, object and saved position of each input file.
+        unplaced_files: the path and object of each input file without a position, and the bytes that it had read.
         missing_files: the names of the input files and memmaps that are gone, or too short for their positions.
         old_iterators: the baseline's iterators that have a saved position, each with that position.
     """
@@ -89,6 +90,7 @@ class VariableReader:
         """By node number, the class of each new object that lacks attributes, and their names."""
         self._path: Path = ()
         self.files: list[tuple[Path, Any, int]] = []
+        self.unplaced_files: list[tuple[Path, Any, int]] = []
         self.missing_files: list[str] = []
         self.lost: dict[Path, Loss] = {}
         self.left_as_made: list[Path] = []
@@ -295,6 +297,9 @@ class VariableReader:
         if node[0] == "file":
             self.files.append((path, thing, int(node[-1])))
             return
+        if node[0] == "read":
+            self.unplaced_files.append((path, thing, node[1]))
+            return
         if node[0] == "table":
             self._fill_old_table(path, thing, self._table(node))
             return
@@ -447,7 +452,8 @@ class VariableReader:
         kind = type(present) if is_there else self.class_named(*name)
         if issubclass(kind, kinds.IMMUTABLE_CONTAINERS):
             part = ITEMS if ITEMS in parts else SEQUENCE
-            keys, values = self._contents(*parts[part], present if is_there else MISSING, part)
+            saved_keys, saved_values = parts[part]
+            keys, values = self._contents(saved_keys, saved_values, present if is_there else MISSING, part)
             has_values = is_there and list(map(id, values)) == list(map(id, kinds.members(present, part)))
             if has_values and (keys is None or keys == kinds.keys_of(present)):
                 return present

@@ -66,6 +66,10 @@ class Scopes:
             if scope != "module __main__":
                 used |= self._attributes & variables.keys()
 
+    def is_mentioned(self, name: str) -> bool:
+        """Whether the code that was noted so far has a global variable or an attribute of this name."""
+        return name in self._attributes
+
     def read(self, *, also_unused: bool = False) -> dict[str, Variables]:
         """By scope, the variables that may still be read, from the outermost function on."""
         found: dict[str, Variables] = {}

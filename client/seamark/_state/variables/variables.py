@@ -7,6 +7,7 @@ import contextlib
 import functools
 import math
 import time
+import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, Protocol
 
@@ -64,6 +65,7 @@ class Variables:
     Attributes:
         iterators: None if the script's calls of ``next()`` are not seen.
         optimizers: the optimizers whose state is saved elsewhere in the snapshot, by name.
+        missed_optimizers: those that the loop steps, and that are older than the baseline but not in it.
         restored_names: the variables, attributes and items that the latest `load` has restored.
         keeps_constants: whether the script may have been edited, so that its constants are not restored.
         kept_constants: the name, saved value and present value of each constant that differs for that reason.
@@ -72,6 +74,7 @@ class Variables:
     def __init__(self, baseline: Baseline, iterators: Iterators | None = None) -> None:
         self.baseline, self.iterators = baseline, iterators
         self.optimizers: dict[str, torch.optim.Optimizer] = {}
+        self.missed_optimizers = weakref.WeakSet[Any]()
         self.clocks = ClockReadings(baseline)
         self.restored_names: tuple[str, ...] = ()
         self.keeps_constants = False
@@ -83,6 +86,8 @@ class Variables:
         """The ids of the baseline's iterators over DataLoaders."""
         self._files: dict[Node, int | None] = {}
         """The baseline's input files, with their first positions."""
+        self._bytes_read: dict[Path, int] = {}
+        """How far they had read at first."""
         self._for_census: list[tuple[Path, Any]] = []
         self._initial: dict[tuple[Path, str], dict[Any, Any]] = {}
         """The numeric values at the start of the loop in the original process, keyed by path and part."""
@@ -104,6 +109,7 @@ class Variables:
         inputs = [node for node in nodes if not node.is_data_set and kinds.is_input(node.get())]
         files = [node for node in inputs if input_files.is_input_file(node.get())]
         self._files = {node: input_files.position_in(node.get()) for node in files}
+        self._bytes_read = {node.path: input_files.bytes_read(node.get()) for node in files}
 
     def begin_loop(self) -> None:
         """Refreshes the weight addresses, because the script may have moved its models."""
@@ -185,8 +191,9 @@ class Variables:
             for number in distant.changed:
                 writer.add_distant(baseline.nodes[number])
         for number in positions.keys() & baseline.nodes.keys():
-            if kinds.kind_of(baseline.nodes[number].get()) is Kind.ITERATOR:
-                writer.add_iterator(baseline.nodes[number].path, positions[number][1])
+            node = baseline.nodes[number]
+            if kinds.kind_of(node.get()) is Kind.ITERATOR and not _is_placed_by_file(node):
+                writer.add_iterator(node.path, positions[number][1])
         for node in self._files:
             if input_files.is_input_file(node.get()):
                 writer.add_file(node.path, node.get())
@@ -287,11 +294,7 @@ class Variables:
         second = VariableReader(self.baseline, saved, iterators | shared)
         second.apply(keeps_locals=is_other_rank)
         second.seek_files()
-        for name in second.missing_files:
-            note_lost(f"the position in {name}, which is missing or shorter now")
-        for path, loss in second.lost.items():
-            if loss is Loss.DATA and is_scripts_own(self.baseline, path):
-                note_lost(shown(path))
+        self._note_known_losses(second)
         names = list(dict.fromkeys(map(shown, [*second.lost, *lost])))
         as_made = list(map(shown, second.left_as_made))
         SUSPECTS.add_lost(as_made, first_use.REASON)
@@ -441,13 +444,29 @@ class Variables:
 
     # --- what is not kept ----------------------------------------------------------------------------------
 
+    def _note_known_losses(self, reader: VariableReader) -> None:
+        for name in reader.missing_files:
+            note_lost(f"the position in {name}, which is missing or shorter now")
+        for path, file, saved in reader.unplaced_files:
+            # A loop over the file has read it again.
+            if input_files.is_input_file(file) and saved != input_files.bytes_read(file) == self._bytes_read.get(path):
+                note_lost(f"the position in {shown(path)}")
+            SUSPECTS.add_possible([shown(path)], "snapshots don't contain the position in this file")
+        for path, loss in reader.lost.items():
+            if loss is Loss.DATA and is_scripts_own(self.baseline, path):
+                note_lost(shown(path))
+
     def _note_obstacles(self, writer: VariableWriter) -> None:
         """Reports the script's data that a snapshot lacks, and what it may lack."""
         for path, what in writer.unsaved_data.items():
             if is_scripts_own(self.baseline, path):
                 # Only a restore can be certain: a later snapshot may be complete, or the code may make the data again.
                 note_obstacle(Obstacle(f"{what} in {shown(path)}", Rung.REPLAY, is_certain=False))
-        SUSPECTS.add_possible(map(shown, writer.inputs), "snapshots don't contain the position in this file")
+        # One that lies among the items of a long container is saved with these.
+        for optimizer in self.missed_optimizers:
+            if not writer.has_written(optimizer):
+                cause = f"the state of an optimizer ({type(optimizer).__name__}) to which no variable leads"
+                note_obstacle(Obstacle(cause, Rung.REPLAY, is_certain=True))
         unread = (shown(self.baseline.nodes[number].path) for number in self.baseline.watches.unread())
         SUSPECTS.add_possible(unread, "it is so large that not every snapshot reads all of it to find a first change")
 
@@ -457,6 +476,12 @@ def _is_other_number(before: float, now: object) -> bool:
     if not isinstance(now, int | float) or repr(before) == repr(now):
         return False
     return not isinstance(now, float) or not (math.isclose(before, now, rel_tol=1e-4) or 1e9 < now <= time.time())
+
+
+def _is_placed_by_file(iterator: Node) -> bool:
+    """Whether an iterator is a CSV reader whose file has a position, which is exact however the rows are taken."""
+    file = input_files.file_of_reader(iterator.get()) if iterator.holders and not iterator.is_data_set else None
+    return file is not None and input_files.position_in(file) is not None
 
 
 def _of_snapshot(state: Mapping[str, Any]) -> dict[str, Any] | None:

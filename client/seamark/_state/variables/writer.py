@@ -18,7 +18,8 @@ The result has these keys:
 =======  =====================================================================================================
 changes  for each part of an old object or each scope: its path, the part, the keys, their values, and the
          removed keys. These are None if the keys are all that it has, and the keys are None for a sequence
-data     for each old tensor, array, generator, iterator, input file or shuffled list: its path, and its state
+data     for each old tensor, array, generator, iterator, input file or shuffled list: its path, and its state.
+         An input file without a position has "read", and the bytes that it has read
 nodes    as above
 tensors  by number
 shared   only if a node is a part of an optimizer's state: by its number, the optimizer's name, the index of
@@ -110,7 +111,6 @@ class VariableWriter:
         unsaved_data: maps the path of each value that is too large, or is a container of the baseline with an
             object that can't be saved, to a noun phrase for what is missing.
         sizes: maps the path of each value that has tensors or arrays to their bytes and the value.
-        inputs: the paths of the baseline's input files whose position is not saved.
         for_census: the objects of the process and the iterators without a position, each with its path.
     """
 
@@ -133,7 +133,6 @@ class VariableWriter:
         """What the value that is being written lacks."""
         self.unsaved_data: dict[Path, str] = {}
         self.sizes: dict[Path, tuple[int, Any]] = {}
-        self.inputs: list[Path] = []
         self.for_census: list[tuple[Path, Any]] = []
 
     def result(self, of_optimizers: Iterable[tuple[Path, Any]] = ()) -> dict[str, Any]:
@@ -146,6 +145,10 @@ class VariableWriter:
             "tensors": dict(enumerate(self._tensors)),
         } | ({"shared": shared} if shared else {})
         return self._left_out.removed_from(saved | {"left_out": self._left_out.used}) if self._left_out.names else saved
+
+    def has_written(self, thing: object) -> bool:
+        """Whether ``thing`` has a node."""
+        return id(thing) in self._written
 
     def add_variables(self, scope: str, variables: Mapping[str, Any]) -> None:
         """Adds the changed variables of ``scope``, or all of them if the scope is not in the baseline."""
@@ -233,7 +236,7 @@ class VariableWriter:
         if node := input_files.packed_file(file):
             self._data.append((path, node))
         else:
-            self.inputs.append(path)
+            self._data.append((path, ("read", input_files.bytes_read(file))))
 
     def _wanted(self, place: Path, keys: list[Any]) -> list[Any]:
         """Returns the keys that the user has not left out, so that the others cost no time and cause no warning."""

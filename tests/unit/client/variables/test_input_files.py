@@ -12,8 +12,11 @@ import threading
 import numpy as np
 import pytest
 
+from seamark._state.known_losses import known_losses
 from seamark._state.variables import input_files
-from support.variables import load, stored, variables_of
+from support.variables import fresh_process, load, stored, variables_of
+
+pytestmark = pytest.mark.usefixtures(fresh_process.__name__)
 
 
 def random_text(numbers: random.Random, ending: str, letters: str) -> str:
@@ -78,6 +81,17 @@ def test_each_of_many_files_in_a_list_goes_on(tmp_path, wrap) -> None:
         rows(first[::2])
         load(second, stored(saving.packed(tuple)))
         assert rows(second) == rows(first)
+
+
+@pytest.mark.parametrize("is_read_again", [False, True])
+def test_a_compressed_text_that_has_lost_its_position_is_a_known_loss(tmp_path, is_read_again: bool) -> None:
+    (path := tmp_path / "corpus").write_bytes(gzip.compress(b"a\nb\n"))
+    with gzip.open(path, "rt") as first, gzip.open(path, "rt") as second:
+        saving, loading = variables_of(first), variables_of(second)
+        for file in (first, second) if is_read_again else (first,):
+            next(file)
+        loading.load(stored(saving.packed(tuple)), lambda: None, is_other_rank=False)
+    assert known_losses() == (() if is_read_again else ("the position in root",))
 
 
 def test_a_text_file_has_no_position_while_a_thread_may_read_it(tmp_path) -> None:

@@ -1,19 +1,28 @@
-"""The objects that a ``defaultdict`` among a trainer's attributes creates during the training."""
+"""The objects that the training adds to the containers among a trainer's attributes."""
 
-from collections import defaultdict
+from collections import defaultdict, deque, namedtuple
 from types import SimpleNamespace
 from unittest import mock
 
+import pytest
 import torch
 
 from seamark._auto.adapters.attributes import LOST, AttributeState, Holder
 from seamark._state.encoding import from_bytes, to_bytes
 from seamark._worker.errors.suspects import SUSPECTS
+from support.variables import stored, variables_of
+
+Experience = namedtuple("Experience", "state reward")
 
 
 class Meter:
     def __init__(self, device="cpu"):
         self.total, self.values, self.device = torch.zeros(()), [], torch.device(device)
+
+
+class Agent:
+    def __init__(self):
+        self.memory = deque(maxlen=50_000)
 
 
 def trainer_with(factory):
@@ -28,6 +37,19 @@ def test_a_meter_is_created_again_by_its_factory():
     loading.load_state_dict(from_bytes(to_bytes(saving.state_dict())))
     assert vars(second["train"]["loss"]) == {"total": 3, "values": [3], "device": torch.device("meta")}
     assert (second["eval"], loading.state_dict()[LOST]) == ({}, [])
+
+
+@pytest.mark.parametrize(("count", "make"), [(3, Experience), (20_000, lambda *fields: fields)])
+def test_a_replay_buffer_is_saved_as_a_variable(count, make):
+    def process():
+        attributes = AttributeState({"agent": Holder(agent := Agent())}, [])
+        return agent.memory, attributes, variables_of(attributes.as_variables)
+
+    (first, saving, saved_variables), (second, loading, variables) = process(), process()
+    first.extend(make(number, 0.5) for number in range(count))
+    state, packed = stored(saving.state_dict()), stored(saved_variables.packed(tuple))
+    variables.load(packed, lambda: loading.state_dict() and loading.load_state_dict(state), is_other_rank=False)
+    assert (second, type(second[0]), loading.state_dict()) == (first, type(first[0]), state)
 
 
 def test_a_meter_with_an_opaque_attribute_is_named():
