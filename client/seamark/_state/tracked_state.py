@@ -136,7 +136,6 @@ class TrackedState(LoopState):
         """
         self.census.begin(start or LoopStart(variables.baseline))
         state, self.variables = self.state, variables
-        variables.has_whole_data_sets = endless.has_data_set_in_process
         for _, loader in variables.baseline.things((DataLoader, Sampler)):
             note_first_orders(loader)
         self._flush_loggers = LoggerFlush(thing for _, thing in variables.baseline.things(object))

@@ -526,8 +526,8 @@ class Tracker:
         if (cursor := self._cursor) is None:
             return
         self._has_updated, self._has_voted = True, False
-        if cursor.start.has_missed(optimizer, cursor.state):
-            unseen_updates.tell_of_missed(optimizer, cursor.outermost.site)
+        if cursor.state.variables and cursor.start.has_missed(optimizer, cursor.state):
+            cursor.state.variables.missed_optimizers.add(optimizer)
         if optimizer is not cursor.by_hand and not cursor.start.has_weights_of(optimizer):
             return
         own = levels[levels.index(cursor.outermost) :]

@@ -17,7 +17,6 @@ from seamark._auto.loops.rewriting import Site
 from seamark._base.job_settings import OWN_PACKAGES
 from seamark._base.user_code import is_users_file, package_of
 from seamark._state.loaders.batch_digest import digest_of_batch
-from seamark._worker.connection.notices import tell_user
 from seamark._worker.errors.hook_errors import tell_unprotected
 
 TURNS = frozenset({8, 16, 32, 64})
@@ -111,14 +110,6 @@ def tell_of_capture() -> None:
     tell_unprotected(
         "a CUDA graph has captured optimizer.step(). Its replays get no snapshots, so a failure repeats all of them. "
         "To protect them, call optimizer.step() outside of the graph"
-    )
-
-
-def tell_of_missed(optimizer: Any, site: Site) -> None:
-    """Warns that a protected loop also steps an optimizer that its snapshots don't contain."""
-    tell_user(
-        f"the loop at {site} steps an optimizer ({type(optimizer).__name__}) to which no variable was found to lead. A "
-        "failure would lose its state, and possibly its weights. Keep it and its model in variables that the loop uses"
     )
 
 

@@ -390,6 +390,8 @@ class TrainerAdapter:
         self._note_end(has_ended=True)
 
     def _packed_loop(self) -> dict[str, Any]:
+        # The snapshot has the variables by now.
+        self._attributes.as_variables.clear()
         own = entries(loop=(self.has_ended, self._beside() | self._at_end), frozen_weights=self._frozen.packed())
         if sketches := self._frozen.sketches():
             own |= entries(frozen_sketches=sketches)
@@ -458,6 +460,8 @@ def _baseline_of(state: TrackedState, attributes: AttributeState, managed: Itera
     roots |= attributes.hand_over(lambda thing: not _is_of_framework(thing) and not is_closed(thing))
     classes = (kind for holder in attributes.holders for kind in type(holder).__mro__ if is_users_class(kind))
     roots |= {kind.__qualname__: kind for kind in classes}
+    attributes.as_variables.clear()
+    roots["attributes"] = attributes.as_variables
     return Baseline(Scopes(has_loop=False), roots, is_closed, wrappers=held)
 
 

@@ -17,7 +17,7 @@ from torch.utils.data import DataLoader, Dataset, Sampler
 from seamark._base.user_code import is_training_file
 from seamark._state.census.rule import SETUP, Finding
 from seamark._state.loaders.endless import EndlessPass
-from seamark._state.variables import kinds, leave_out
+from seamark._state.variables import input_files, kinds, leave_out
 from seamark._state.variables.baseline import Baseline, Node, Path, shown
 from seamark._state.variables.kinds import SCALARS, Kind
 from seamark._state.variables.losses import is_scripts_own
@@ -138,6 +138,8 @@ class OldIterators:
         self._first_takers: dict[Node, weakref.ref[object]] = {}
         # What a dataset reads is a part of its loader's position.
         for node, thing in baseline.things((Iterator, *_METHODS)):
+            if node.holders and input_files.file_of_reader(thing):
+                continue
             if not node.is_data_set and (iterator := iterator_in(thing)) is not None:
                 self._first[node] = progress_of(iterator)
 

@@ -133,11 +133,6 @@ def positions() -> list[dict[str, Any]]:
     return [position for found in list(_passes) if (position := found.position())]
 
 
-def has_data_set_in_process() -> bool:
-    """Whether any endless loader runs without workers. A replay can't refill the caches of its dataset."""
-    return any(not found.workers.count for found in _passes)
-
-
 def restore(saved: Sequence[Mapping[str, Any]]) -> None:
     """Restores endless loaders to their saved positions.
 

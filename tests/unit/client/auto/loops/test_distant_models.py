@@ -1,5 +1,8 @@
-"""A loop's models are protected beyond the limits of the variable walk, or the terminal says that they are not."""
+"""A loop's models are protected beyond the limits of the variable walk, or the resume falls back."""
 
+import pytest
+
+from seamark._base.ladder import FALLS_BACK, Rung
 from support.trials import KILLED, notes, read, write
 
 CLIENTS = """\
@@ -24,9 +27,14 @@ def test_models_in_a_long_list_resume_with_the_plain_result(trial, tmp_path, scr
     assert read(out, "moments").count("u") < 30
 
 
-def test_an_optimizer_that_is_not_found_is_named(trial, tmp_path, script):
-    set_up = f"{CLIENTS}rows = [[] for _ in range(5_000)]\nrows[-1].append(Client())"
-    write(script, set_up, step="rows[-1][0].learn()")
-    assert trial(tmp_path, script) == 0
-    (note,) = notes(tmp_path)
-    assert "steps an optimizer (SGD) to which no variable was found to lead" in note
+@pytest.mark.parametrize(
+    ("holder", "is_replayed"), [("[Client()]", False), ("ctypes.py_object(Client())", True)], ids=["list", "hidden"]
+)
+def test_an_optimizer_that_is_not_found_resumes_with_the_plain_result(trial, tmp_path, script, holder, is_replayed):
+    set_up = f"import ctypes\n{CLIENTS}rows = [[] for _ in range(5_000)]\nrows[-1] = {holder}"
+    write(script, set_up, step=f"total += rows[-1]{'.value' if is_replayed else '[0]'}.learn()")
+    assert trial(plain := tmp_path / "plain", script, resumes=False) == 0, read(plain)
+    out = tmp_path / "out"
+    assert [trial(out, script, kill_at=30), trial(out, script)] == [KILLED, 0], read(out)
+    assert read(out, "result") == read(plain, "result")
+    assert (FALLS_BACK[Rung.REPLAY] in read(out)) == is_replayed, read(out)

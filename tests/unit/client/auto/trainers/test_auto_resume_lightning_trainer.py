@@ -11,7 +11,7 @@ import logging
 import os
 import random
 import signal
-from collections import Counter
+from collections import Counter, deque
 from pathlib import Path
 
 import lightning.pytorch as lightning
@@ -289,6 +289,21 @@ def test_a_slurm_job_is_told_at_its_start_that_sigusr1_does_not_requeue_it(more,
 def test_a_step_with_accumulation_is_repeated_as_a_whole(caplog):
     script = script_with(builtin.GradientAccumulationScheduler({0: 2, 1: 3}))
     assert compare(script, ("on_train_batch_start", 3), ("on_train_batch_end", 7), ("on_train_batch_start", 8)) == 4
+    assert not notes(caplog)
+
+
+class Remembering(Model):
+    def __init__(self):
+        super().__init__()
+        self.memory = deque(maxlen=9_000)
+
+    def training_step(self, batch, batch_idx):
+        self.memory.extend((random.random(), self.global_step) for _ in range(3_000))
+        return super().training_step(batch + random.choice(self.memory)[0], batch_idx)
+
+
+def test_a_large_replay_buffer_of_the_module_is_restored(caplog):
+    assert compare(script_with(model=Remembering), *SOME) == 2
     assert not notes(caplog)
 
 
