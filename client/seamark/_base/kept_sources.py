@@ -21,6 +21,7 @@ import io
 import json
 import linecache
 import os
+import re
 import sys
 import threading
 import time
@@ -35,8 +36,8 @@ EDITED = "SEAMARK_EDITED_SOURCES"
 """The environment variable that names a worker's list of edited files, if it has any."""
 READ, FOUND = "read", "found"
 LARGEST_FILE, MOST_FILES = 1 << 20, 2_000
-SEARCH_SECONDS, MOST_ENTRIES = 0.2, 500
-"""The limits of the search for Python files: its time, and the entries of a folder, beyond which that holds data."""
+SEARCH_SECONDS, MOST_FOUND, MOST_ENTRIES = 0.2, 500, 500
+"""The limits of the search for Python files: its time, its results, and the entries that it reads of a folder."""
 
 _kept: set[str] = set()
 
@@ -48,7 +49,7 @@ def keep(path: str, content: bytes) -> None:
         _kept.add(path)
         if not os.path.exists(copy := _copy_in(READ, path)):
             with contextlib.suppress(OSError):
-                _write(copy, content)
+                _write(copy, content, like=path)
 
 
 def read(path: str) -> bytes:
@@ -71,19 +72,29 @@ def copy_for(path: str) -> str:
 def copies_of_edited() -> dict[str, bytes]:
     """Returns the first content of each file that the job has read, and that was edited before this worker began."""
     edited = _edited(os.environ.get(EDITED, ""))
-    contents = {path: _content_of(copy) for path, (copy, _) in edited.items() if copy == _copy_in(READ, path)}
+    contents = {path: content_of(copy) for path, (copy, _) in edited.items() if copy == _copy_in(READ, path)}
     return {path: content for path, content in contents.items() if content is not None}
 
 
 def adopt(path: str, content: bytes) -> bool:
     """Takes another host's copy of a file for later workers. Returns whether this worker reads something else."""
-    if DIRECTORY not in os.environ or _content_of(copy_for(path) or path) == content:
+    if DIRECTORY not in os.environ or content_of(copy_for(path) or path) == content:
         return False
     try:
         _write(_copy_in(READ, path), content)
     except OSError:
         return False
     return True
+
+
+def job_began_at() -> float:
+    """Returns when the job's first worker began on this host. Raises an OSError or a KeyError if that is not known."""
+    return os.path.getmtime(os.path.join(os.environ[DIRECTORY], FOUND))
+
+
+def has_match(pattern: bytes) -> bool:
+    """Whether a file that the job has read matches a regular expression."""
+    return any(re.search(pattern, content_of(copy) or b"") for _, copy in _copies_in(READ))
 
 
 def begin(folder: str) -> None:
@@ -96,7 +107,7 @@ def begin(folder: str) -> None:
     edited = {}
     for path, copy in (dict(_copies_in(FOUND)) | dict(_copies_in(READ))).items():
         stamp = _stamp(path)
-        if _content_of(path) != _content_of(copy):
+        if stamp[:2] != _stamp(copy)[:2] and content_of(path) != content_of(copy):
             edited[path] = (copy, stamp)
     if edited:
         name = os.path.join(os.environ[DIRECTORY], f"edited-{os.getpid()}-{time.time_ns()}.json")
@@ -119,7 +130,7 @@ def serve(*, is_quiet: bool = False) -> None:
         if not is_quiet:
             name_once(path)
         # Python does not read the file again for an entry without a time.
-        text = importlib.util.decode_source(_content_of(copy) or b"")
+        text = importlib.util.decode_source(content_of(copy) or b"")
         linecache.cache[path] = (len(text), None, io.StringIO(text).readlines(), path)
         return open_code(copy)
 
@@ -173,11 +184,11 @@ def _copy_folder(folder: str) -> None:
     for each in folders:
         with contextlib.suppress(OSError), os.scandir(each) as entries:
             for _, entry in zip(range(MOST_ENTRIES), entries, strict=False):
-                if time.monotonic() > end or count == MOST_FILES:
+                if time.monotonic() > end or count == MOST_FOUND:
                     return
                 if entry.name.endswith(".py") and entry.is_file() and entry.stat().st_size <= LARGEST_FILE:
                     count += 1
-                    _write(_copy_in(FOUND, entry.path), _content_of(entry.path) or b"")
+                    _write(_copy_in(FOUND, entry.path), content_of(entry.path) or b"", like=entry.path)
                 elif entry.name.isidentifier() and not entry.name.startswith("__") and _is_own_folder(entry):
                     folders.append(entry.path)
 
@@ -202,28 +213,31 @@ def _copies_in(tree: str) -> Iterator[tuple[str, str]]:
 @functools.cache
 def _edited(name: str) -> Mapping[str, tuple[str, list[int]]]:
     """Reads a worker's list: for each edited file its copy, and its stamp when the worker began."""
-    edited: Mapping[str, tuple[str, list[int]]] = json.loads(_content_of(name) or b"{}")
+    edited: Mapping[str, tuple[str, list[int]]] = json.loads(content_of(name) or b"{}")
     return edited
 
 
 def _stamp(path: str) -> list[int]:
+    """Returns a file's size, time and inode, or an empty list if it is missing."""
     with contextlib.suppress(OSError):
         status = os.stat(path)
         return [status.st_size, status.st_mtime_ns, status.st_ino]
     return []
 
 
-def _content_of(path: str) -> bytes | None:
-    # The hooks of --auto-resume don't see this way to open a file.
+def content_of(path: str) -> bytes | None:
+    """Reads a file in a way that the hooks of ``open`` don't see. Returns None if that fails."""
     with contextlib.suppress(OSError), io.FileIO(path) as file:
         return file.readall()
     return None
 
 
-def _write(path: str, content: bytes) -> None:
-    """Writes a file that appears complete or not at all."""
+def _write(path: str, content: bytes, *, like: str = "") -> None:
+    """Writes a file that appears complete or not at all. The time of ``like`` spares a restart reading both."""
     os.makedirs(os.path.dirname(path), 0o700, exist_ok=True)
     unfinished = os.path.join(os.environ[DIRECTORY], f"unfinished-{os.getpid()}-{threading.get_ident()}")
     with io.BufferedWriter(io.FileIO(unfinished, "w")) as file:
         file.write(content)
+    if stamp := _stamp(like):
+        os.utime(unfinished, ns=(stamp[1], stamp[1]))
     os.replace(unfinished, path)

@@ -15,6 +15,7 @@ class When(StrEnum):
 
     WORKER = "Every worker"
     STANDBY = "Preloading, spare and replacement processes"
+    RESTART = "Restarted workers"
     AUTO = "`--auto-resume`"
     RESUME = "`--auto-resume`, when resuming"
     CHILD = "`--auto-resume`, in child processes"
@@ -53,7 +54,9 @@ PERMANENT = (
     Patch("importlib.machinery.SourceFileLoader.path_stats", "_base/source_files.py", When.WORKER,
           "Detect ranks that run different versions of a file."),
     Patch("io.open_code importlib.machinery.SourceFileLoader.path_stats sys.meta_path", "_base/kept_sources.py",
-          When.WORKER, "In a restart after an edit, run the code with which the job began."),
+          When.RESTART, "After an edit, run the code with which the job began."),
+    Patch("io.open torch.save torch.autograd.backward", "_worker/restart_guard.py", When.RESTART,
+          "Without `--auto-resume`, end a training that would begin again in its own outputs."),
     Patch("os.{execv,execve}", "_base/own_descriptor.py", When.WORKER,
           "Keep access to the snapshot memory across `exec`."),
     Patch("pdb.Pdb.onecmd", "_base/debuggers.py", When.WORKER,

@@ -8,5 +8,5 @@ errors      reports of the script's exceptions, and Seamark's own errors in hook
 stops       SIGTERM, the script's signal handlers, and the wrapper's interrupt
 host        the job's memory on this host, and the ranks that another launcher starts
 
-The fork server calls ``outage_report`` and ``user_stops``.
+The fork server calls ``outage_report``, ``restart_guard`` and ``user_stops``.
 """

@@ -1,9 +1,8 @@
-"""A job names the user's files that have changed since it began, and no others."""
+"""A restart runs the user's files as they were when the job began, and does not write into its own outputs."""
 
 from __future__ import annotations
 
 import os
-import re
 import subprocess
 import sys
 from pathlib import Path
@@ -39,39 +38,54 @@ def train(call: seamark.CallWrapper):
         (here / "untouched.py").write_text("\\ufeffSIGN = 1\\r\\n", "utf-8")
         os.kill(os.getpid(), 9)
     dist.barrier()
+    (here / f"sign_{dist.get_rank()}").write_text(str(model.SIGN))
 
 train()
 """
-EDITED_BEFORE_AND_AFTER_ITS_IMPORT = """
-import os, pathlib
-model = pathlib.Path(__file__).with_name("model.py")
-if os.environ["TORCHELASTIC_RESTART_COUNT"] == "0":
-    model.write_text("SIGN = 22")
-    __import__("model")
-    model.write_text("SIGN = 333")
-    raise SystemExit(1)
-__import__("model")
-"""
-IMPORTED_BY_A_SPAWNED_CHILD = """
-import importlib, multiprocessing, os, pathlib, seamark
+EDITED = """
+import inspect, json, multiprocessing, os, pathlib, sys
+import model, untouched
 
-def load():
-    importlib.import_module("model")
+here = pathlib.Path(__file__).parent
+attempt = os.environ["SEAMARK_GENERATION"]
+SIGN = 1
+
+def report(name):
+    import unused
+    (here / name).write_text(f"{SIGN} {model.SIGN} {untouched.SIGN} {unused.SIGN}")
 
 if __name__ == "__main__":
-    child = multiprocessing.get_context("spawn").Process(target=load)
-    child.start()
-    child.join()
-    if os.environ["TORCHELASTIC_RESTART_COUNT"] == "0":
-        pathlib.Path(__file__).with_name("model.py").write_text("SIGN = 22")
+    (here / "generated.py").write_text(f"ATTEMPT = {attempt}" + "#" * int(attempt))
+    sys.path_importer_cache.clear()
+    import generated
+    assert generated.ATTEMPT == int(attempt)
+    with open(here / "settings.json") as file:
+        settings = json.load(file)
+    if attempt == "0":
+        edits = "sed -i 's/^SIGN = 1/SIGN = -1/' train.py model.py unused.py; rm untouched.py; echo {} >settings.json"
+        os.system(f"cd {here}; {edits}")
         raise SystemExit(1)
+    assert (model.__file__, file.name) == (str(here / "model.py"), str(here / "settings.json"))
+    assert inspect.getsource(model) == "SIGN = 1\\n"
+    assert bool(settings) == ("SEAMARK_AUTO_RESUME" in os.environ)
+    for method in ("spawn", "forkserver"):
+        child = multiprocessing.get_context(method).Process(target=report, args=(method,))
+        child.start()
+        child.join()
+    report("script")
 """
-UNWRAPPED = """
-import os, pathlib
-if os.environ["TORCHELASTIC_RESTART_COUNT"] == "0":
-    with open(__file__, "a") as file:
-        file.write("# edited")
-    raise SystemExit(1)
+PLAIN_TRAINING = """
+import os, sys, torch
+
+weight = torch.zeros(1, requires_grad=True)
+first = torch.load("step.pt") if "resumes" in sys.argv and os.path.exists("step.pt") else 0
+with open("steps.log", "a" if first else "w", buffering=1) as log:
+    for step in range(first, 4):
+        weight.sum().backward()
+        print(step, file=log)
+        torch.save(step + 1, "step.pt")
+        if (step, os.environ["TORCHELASTIC_RESTART_COUNT"]) == (2, "0"):
+            os.kill(os.getpid(), 9)
 """
 
 
@@ -83,37 +97,56 @@ def script(tmp_path: Path) -> Path:
     return tmp_path / "train.py"
 
 
-def test_a_replacement_names_the_module_that_has_changed(script: Path, tmp_path: Path) -> None:
-    with standalone(tmp_path / "r", "--nproc-per-node", "2", "--verbose", *TORCH, script=script) as run:
-        assert run.finish() == 0, run.text() + run.logs()
-        (note,) = (line for line in run.text().splitlines() if "different code" in line)
-        assert note.startswith("note: changed since the job began: model.py. ")
-        assert run.text().index(note) < run.text().index("iteration 1")
+def signs(tmp_path: Path) -> list[str]:
+    return [(tmp_path / f"sign_{rank}").read_text() for rank in range(2)]
 
 
-@pytest.mark.parametrize("as_module", [False, True])
-def test_a_script_without_the_wrapper_is_named_too(as_module: bool, script: Path, tmp_path: Path) -> None:
-    script.write_text(UNWRAPPED)
-    options = ("--preload", "none", "--restart-policy", "any-failed", *["-m"] * as_module)
-    in_its_directory = ("env", "-C", str(tmp_path))
-    with standalone(
-        tmp_path / "r", *options, script=Path("train") if as_module else script, prefix=in_its_directory
-    ) as run:
+def test_a_replacement_runs_the_module_of_the_other_ranks(script: Path, tmp_path: Path) -> None:
+    with standalone(tmp_path / "r", "--nproc-per-node", "2", *TORCH, script=script) as run:
         assert run.finish() == 0, run.text() + run.logs()
-        assert "note: changed since the job began: train.py. " in run.text()
+        assert "different code" not in run.text()
+    assert signs(tmp_path) == ["1", "1"]
 
 
 @pytest.mark.parametrize(
-    "source", [EDITED_BEFORE_AND_AFTER_ITS_IMPORT, IMPORTED_BY_A_SPAWNED_CHILD], ids=["edited twice", "in a child"]
+    ("options", "program", "arguments"),
+    [((), "train.py", ()), (("-m",), "train", ()), (("--auto-resume",), sys.executable, ("train.py",))],
+    ids=["script", "module", "command"],
 )
-def test_a_module_that_is_imported_late_is_named_too(source: str, script: Path, tmp_path: Path) -> None:
-    script.write_text(source)
-    with standalone(tmp_path / "r", "--preload", "none", "--restart-policy", "any-failed", script=script) as run:
+def test_a_restart_and_its_children_run_the_first_code(
+    options: tuple[str, ...], program: str, arguments: tuple[str, ...], script: Path, tmp_path: Path
+) -> None:
+    script.write_text(EDITED)
+    (tmp_path / "settings.json").write_text('{"rate": 1}')
+    options = ("--preload", "none", *options, *["--"] * bool(arguments))
+    in_its_directory = ("env", "-C", str(tmp_path))
+    with standalone(
+        tmp_path / "r", *options, script=Path(program), arguments=arguments, prefix=in_its_directory
+    ) as run:
         assert run.finish() == 0, run.text() + run.logs()
-        assert re.search(r"note: changed since the job began: \S*model.py\. ", run.text())
+        assert "model.py was edited while the job ran" in run.logs()
+    assert {(tmp_path / name).read_text() for name in ("script", "spawn", "forkserver")} == {"1 1 1 1"}
+    later = subprocess.run([sys.executable, "-c", "import model; assert model.SIGN == -1"], cwd=tmp_path, check=False)
+    assert later.returncode == 0
 
 
-def test_without_daemons_the_new_process_names_the_module(script: Path, tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("options", "arguments", "steps"), [((), (), 3), ((), ("resumes",), 4), (("--max-restarts", "1"), (), 4)]
+)
+def test_a_plain_training_is_restarted_if_it_resumes_or_the_user_asks_for_it(
+    options: tuple[str, ...], arguments: tuple[str, ...], steps: int, script: Path, tmp_path: Path
+) -> None:
+    script.write_text(PLAIN_TRAINING)
+    in_its_directory = ("env", "-C", str(tmp_path))
+    with standalone(
+        tmp_path / "r", *TORCH, *options, script=script, arguments=arguments, prefix=in_its_directory
+    ) as run:
+        assert run.finish() == (0 if steps == 4 else 3), run.text() + run.logs()
+        assert ("the job is not restarted" in run.text()) == (steps < 4)
+    assert (tmp_path / "steps.log").read_text().split() == [*map(str, range(steps))]
+
+
+def test_without_daemons_the_new_process_runs_the_first_module(script: Path, tmp_path: Path) -> None:
     env = os.environ | {"WORLD_SIZE": "2", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_ports(5)[0])}
     env["XDG_RUNTIME_DIR"] = str(tmp_path / "run")
     command = [sys.executable, str(script), "monitor"]
@@ -124,5 +157,5 @@ def test_without_daemons_the_new_process_names_the_module(script: Path, tmp_path
         for rank in ranks:
             rank.kill()
     assert [rank.returncode for rank in ranks] == [0, 0], said
-    assert [text.count("different code") for text in said] == [0, 1], said
-    assert "changed since the job began, or differ between hosts: model.py. " in said[1]
+    assert not any("different code" in text for text in said), said
+    assert signs(tmp_path) == ["1", "1"]

@@ -7,6 +7,6 @@ events          the stored format of the run's history
 stored_records  keeps that history in a bucket
 directory       finds, locks and removes the directory that holds the record
 finished        marks a finished run that stays, and chooses the directory of the next
-restarts        keeps a training without snapshots from being restarted into its outputs
+restarts        finds the outputs into which a training without snapshots must not be restarted
 parent          finds the run from which ``--resume-from`` starts
 """

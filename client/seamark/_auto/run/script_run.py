@@ -375,8 +375,8 @@ class ScriptRun:
 
     def before_read(self, path: str) -> None:
         """Notes that setup code is about to open ``path``, which is not hidden if the script is told to load it."""
-        if path not in self.outputs.written:
-            self._restart.before_read(path)
+        if path in self._restart.saves and path not in self.outputs.written:
+            self._restart.note_resume()
         if self.position.phase is RunPhase.REPEATED_SETUP:
             self.outputs.hidden.show(self.edits.before_open(path))
 

@@ -208,7 +208,9 @@ def run(
     variables.setdefault(JOB_SECRET.name, secrets.token_hex(32))
     if is_command:
         variables[COMMAND] = "1"
-    if _source("max_restarts") is not ParameterSource.DEFAULT:
+    # Without --auto-resume, a directory of checkpoints says that the script resumes by itself.
+    has_own_saves = checkpoint_dir and not (auto_resume or require_resume)
+    if has_own_saves or any(_source(option) is not ParameterSource.DEFAULT for option in ("max_restarts", "policy")):
         variables[RESTARTS_ASKED] = "1"
     if require_resume:
         variables[REQUIRE_RESUME] = "1"

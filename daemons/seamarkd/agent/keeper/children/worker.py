@@ -27,9 +27,12 @@ from .stderr_copy import copy_stderr
 # As in seamark._base.environment.
 AUTO_RESUME = "SEAMARK_AUTO_RESUME"
 WORKER = "SEAMARK_WORKER"
+GENERATION = "SEAMARK_GENERATION"
+RESTARTS_ASKED = "SEAMARK_RESTARTS_ASKED"
 CHECKPOINT_DIR = "SEAMARK_CHECKPOINT_DIR"
 CHECKPOINT_SECONDS = "SEAMARK_CHECKPOINT_SECONDS"
 
+IMPORTS_SEAMARK = rb"(?m)^\s*(import [\w., ]*|from )\bseamark\b"
 AUTO_RESUME_HOOKS = "seamark._auto.install.fork_server"
 """The module that is loaded if the job uses ``--auto-resume``."""
 
@@ -107,6 +110,7 @@ class Worker:
         sys.argv = list(self.argv)
         debuggers.call_at_quit(note_debugger_quit)
         kept_sources.begin(os.getcwd() if self.module else os.path.dirname(os.path.realpath(self.argv[0])))
+        guard_restart()
         if self.import_log is not None:
             with contextlib.suppress(Exception):
                 Recorder(self.import_log)
@@ -191,6 +195,16 @@ def prepare_auto_resume() -> None:
             importlib.import_module(AUTO_RESUME_HOOKS).install()
         except ModuleNotFoundError as error:
             print(f"seamark: the script runs without --auto-resume: {error}", file=sys.stderr, flush=True)
+
+
+def guard_restart() -> None:
+    """Keeps a script that knows nothing of Seamark from being restarted into its own outputs."""
+    is_restart = os.environ.get(GENERATION, "0") != "0" and os.environ.get("RANK") == "0"
+    if is_restart and AUTO_RESUME not in os.environ and RESTARTS_ASKED not in os.environ:
+        # The job's interpreter needn't have Seamark, or this version of it.
+        with contextlib.suppress(ImportError, KeyError, OSError):
+            if not kept_sources.has_match(IMPORTS_SEAMARK):
+                importlib.import_module("seamark._worker.restart_guard").watch_script(kept_sources.job_began_at())
 
 
 def report_if_outage(error: BaseException) -> None:

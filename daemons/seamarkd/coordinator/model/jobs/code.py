@@ -47,8 +47,8 @@ def _sentences(differing: Mapping[str, list[str]], here: str) -> list[str]:
     for node, names in differing.items():
         if names and node == here:
             found.append(
-                f"changed since the job began: {listed(names)}. New processes use the changed code, {OTHER_CODE}: "
-                "undo the change or start the job again, and edit a copy while a job runs"
+                f"changed since the job began: {listed(names)}. A process has read the new version, {OTHER_CODE}: "
+                "undo the change or start the job again"
             )
         elif names:
             found.append(
