@@ -13,6 +13,7 @@ its state is in the environment.
 
 from __future__ import annotations
 
+import _thread
 import contextlib
 import functools
 import importlib.machinery
@@ -23,7 +24,6 @@ import linecache
 import os
 import re
 import sys
-import threading
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
@@ -235,7 +235,7 @@ def content_of(path: str) -> bytes | None:
 def _write(path: str, content: bytes, *, like: str = "") -> None:
     """Writes a file that appears complete or not at all. The time of ``like`` spares a restart reading both."""
     os.makedirs(os.path.dirname(path), 0o700, exist_ok=True)
-    unfinished = os.path.join(os.environ[DIRECTORY], f"unfinished-{os.getpid()}-{threading.get_ident()}")
+    unfinished = os.path.join(os.environ[DIRECTORY], f"unfinished-{os.getpid()}-{_thread.get_ident()}")
     with io.BufferedWriter(io.FileIO(unfinished, "w")) as file:
         file.write(content)
     if stamp := _stamp(like):

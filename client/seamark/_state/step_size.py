@@ -51,11 +51,11 @@ class StepMeter:
         self._before: _Counts | None = None
         self._sizes: deque[StepSize] = deque(maxlen=MEASUREMENTS)
         self._tries = 0
-        self._waiting: Callable[[StepSize | None], None] | None = None
+        self._waiting: list[Callable[[StepSize | None], None]] = []
 
     def when_known(self, receive: Callable[[StepSize | None], None]) -> None:
         """Calls ``receive`` after the first steps with their size, or with None if they could not be measured."""
-        self._waiting = receive
+        self._waiting.append(receive)
 
     def before_step(self, step: int, schedule_steps: int) -> int:
         """A duty. ``schedule_steps`` is how often the LR schedulers have stepped so far."""
@@ -72,10 +72,9 @@ class StepMeter:
         return step + 1 if self._waiting else sys.maxsize
 
     def end(self) -> None:
-        """Gives the receiver of `when_known` what is known by now."""
-        receive, self._waiting = self._waiting, None
-        if receive:
-            receive(self.latest if self._sizes else None)
+        """Gives the receivers of `when_known` what is known by now."""
+        while self._waiting:
+            self._waiting.pop(0)(self.latest if self._sizes else None)
 
 
 def _size_between(before: _Counts, after: _Counts) -> StepSize | None:

@@ -10,7 +10,7 @@ from support.trials import ABORTED, IMPORTS, KILLED, read
 SCRIPT = f"""\
 import numpy, random, torch
 from parts import finish, update
-from torch.utils.data import DataLoader, Dataset
+from torch.utils.data import ConcatDataset, DataLoader, Dataset
 {IMPORTS}
 class Clips(Dataset):
     def __init__(self, root):
@@ -92,6 +92,21 @@ def test_another_experiment_is_refused_and_can_continue_as_a_child(trial, home, 
     parent = re.search(r"add --resume-from (\S+)\. ", read(home))[1]
     assert trial(home, script, variables=variables | {"SEAMARK_RESUME_FROM": parent}) == 0, read(home)
     assert "this run starts from step" in read(home)
+
+
+def test_another_batch_size_is_refused_before_it_replaces_the_state(trial, home, script, tmp_path):
+    plain = prepare(tmp_path / "plain")
+    edit(script, 'Clips("clips"), 2)', 'ConcatDataset([Clips("clips")] * 3), 2)')
+    assert trial(plain, script, resumes=False) == 0
+    stop(trial, home, script)
+    edit(script, "* 3), 2)", "* 3), 1)")
+    for _ in range(2):
+        assert trial(home, script) == ABORTED, read(home)
+        assert trial(home, script, ends_job=True) == 0
+    assert "a step takes another number of samples (2 before, 1 now), after a change of" in read(home)
+    edit(script, "* 3), 1)", "* 3), 2)")
+    assert trial(home, script) == 0, read(home)
+    assert read(home, "result") == read(plain, "result")
 
 
 def test_a_difference_can_be_accepted(trial, home, script):

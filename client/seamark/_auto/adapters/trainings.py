@@ -170,6 +170,7 @@ class RecordedTraining(TrainerRecord):
             raise OtherExperiment.because(f"{finding}: {some(differences, ', ')}", self.options_to_change)
         if has_state and run.continues_earlier_run and self.is_last_saved and not self._is_of_parent:
             user_changes.check_own_checkpoints(script, self.directory, run.step, stage_of_loop(self._event.number))
+        self._compare_step_size = run.descent.compare_step_size
         if own_rank() == 0 and self.is_last_saved:
             script.record_parent()
             user_changes.name_skipped_steps(script, run.step)
@@ -281,6 +282,7 @@ class RecordedTraining(TrainerRecord):
             rename_in_script(self._script.inherited, [self._trainer], kept=self._paths_of_setup)
         else:
             user_changes.name_kept_constants(state)
+            self._compare_step_size(state.step_meter)
         if before:
             user_changes.name_other_steps(state, saved, step, before, now, is_edited=self.is_edited)
 

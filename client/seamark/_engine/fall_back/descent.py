@@ -36,14 +36,17 @@ from seamark._engine.snapshots import Snapshots
 from seamark._engine.trainings import OpenTraining
 from seamark._protocol.messages import DIFFERS, FELL_BACK, ResumeVerdict
 from seamark._state.known_losses import listen_to_obstacles
+from seamark._state.loaders.resizing import RESIZING
 from seamark._state.loop_position import LoopPlace
 from seamark._state.schema import Metadata, metadata
+from seamark._state.step_size import StepMeter, StepSize
 from seamark._storage.interface import Found, Template
 from seamark._torch.group import barrier, gather, own_rank, world_size
 from seamark._worker.connection.notices import report_verdict, some, tell_user
 
 BEHIND, UNJUDGED = "the run is behind its newest state", "the verdict is not known yet"
 """The reasons for which a resume is provisional, in ``Snapshots.holds``."""
+UNMEASURED = "an edit may have changed the samples of a step"
 ANNOUNCED = "announced fall"
 """The area in the host's memory with the rung that the last attempt has fallen to, and has told the user of."""
 
@@ -261,7 +264,7 @@ class Descent:
     @property
     def is_provisional(self) -> bool:
         """Whether no state of this attempt may be saved yet, not even after SIGTERM."""
-        return self.is_behind or self.is_unjudged
+        return self.is_behind or self.is_unjudged or self.is_unmeasured
 
     @property
     def is_behind(self) -> bool:
@@ -335,6 +338,31 @@ class Descent:
             barrier()
         cause = f"the resumed run differs from step {verdict.differs_at} on"
         ending.stop(self._reason_to_stop(cause, facts), can_raise=can_raise)
+
+    def compare_step_size(self, meter: StepMeter) -> None:
+        """Stops the job if an edit gives a step another number of samples, and saves no state until that is known.
+
+        The verdict can't tell, because half the batch size with twice the accumulation has other batches too.
+        """
+        former = meter.latest
+        if not (former and self._edits and self.can_fall):
+            return
+
+        def compare(present: StepSize | None) -> None:
+            if RESIZING.sizes and present and present.samples != former.samples:
+                self._script.take_back_attempt()
+                cause = f"a step takes another number of samples ({former.samples} before, {present.samples} now)"
+                facts = self._facts()._replace(differs_after_edit=True)
+                ending.stop(self._reason_to_stop(cause, facts), can_raise=False)
+            self._snapshots.holds.discard(UNMEASURED)
+
+        self._snapshots.holds.add(UNMEASURED)
+        meter.when_known(compare)
+
+    @property
+    def is_unmeasured(self) -> bool:
+        """Whether `compare_step_size` may still stop the job."""
+        return UNMEASURED in self._snapshots.holds
 
     def miss_position(self, cause: str) -> None:
         """Falls, if that is possible, because the script has not come to its saved position. Any rank may call it."""

@@ -257,6 +257,9 @@ class ResumeChecker:
                 self._store()
 
     def _store(self) -> None:
+        # The user may still have to undo an edit, and the next resume is then compared with the earlier records.
+        if self._descent.is_unmeasured:
+            return
         self._trace.note_anchors(self._snapshots.anchors.steps)
         if len(self._records) > 2 * MOST_COMPARED and not self._is_pending:
             starts = {*(kept.step for kept in self._snapshots.memory.kept.versions()), *self._trace.checkpoints}

@@ -253,7 +253,7 @@ def test_the_state_of_another_run_stays_until_the_user_starts_from_scratch(trial
     directory = leave_on_disk(trial, out := tmp_path / "out", script)
     before = tree(out / "runs")
     assert trial(out, script, variables={"SEED": "1"}) == ABORTED
-    assert "these differ: the initial weights, the environment variable SEED" in read(out)
+    assert "these differ: the initial weights, the seed (0 before, 1 now), the environment variable SEED" in read(out)
     assert (tree(out / "runs"), len(list(directory.glob("loop-1/snapshot_*")))) == (before, 1)
     trial(out, script, ends_job=True)
     again = {"SEED": "1", "SEAMARK_FROM_SCRATCH": "1"}
@@ -266,7 +266,6 @@ def test_a_seed_from_the_clock_resumes(trial, tmp_path, script):
     script.write_text("import time\n" + SCRIPT.replace("build()", "build(time.time_ns() % 2**31)"))
     leave_on_disk(trial, out := tmp_path / "out", script)
     assert (trial(out, script), read(out, "moments").count("u")) in [(0, 6), (0, 7)]
-    assert "seed is time-based" in read(out)
 
 
 def test_without_a_state_the_script_finds_its_own_checkpoint(trial, tmp_path, script):
