@@ -1,8 +1,8 @@
-"""Counts how often the check of a resume says "differs" in trainings with the noise of a GPU.
+"""Counts how often a resume falls back in trainings with the noise of a GPU.
 
-Each attempt is a new process, which resumes under ``seamark.track`` from a snapshot in the job's memory. The verdict is
-read from its terminal. A wrong resume loses its state in the first repeated step, when the restore has already checked
-itself, so only the comparison with the first pass can find the loss.
+Each attempt is a new process, which resumes under ``seamark.track`` from a snapshot in a copy of the job's memory.
+A wrong resume loses its state in the first repeated step, when the restore has already checked itself, so only the
+comparison with the first pass can find the loss.
 """
 
 from __future__ import annotations
@@ -10,10 +10,10 @@ from __future__ import annotations
 import contextlib
 import gc
 import os
-import re
 import traceback
 from collections import Counter
 from collections.abc import Callable
+from functools import partial
 from typing import Any, NamedTuple, NoReturn
 
 import click
@@ -22,14 +22,14 @@ from torch.utils.data import DataLoader, Dataset
 
 import seamark
 from harness.lost_time_report import markdown_table
-from seamark._base.environment import MEMORY_FD, STOP_IF_DIFFERENT
-from seamark._base.exceptions import RestartAbort
+from seamark._base.environment import MEMORY_FD, RESTART_ALL_EXIT_CODE
+from seamark._base.job_settings import ACCEPT_DIFFERENCE
 from seamark._base.system_calls import memfd_create
 from seamark._worker.host.host_memory import MEMFD_NAME
 from training.noisy_models import BFLOAT16, FLOAT32, RECIPES, Batch, Noise, Recipe, train_step
 
-WARM_UP, REPEATED = 300, 12
-"""The steps before the first rollback, and those that each resume repeats."""
+WARM_UP, INTERVAL = 300, 12
+"""The steps before the first snapshot, and between two snapshots."""
 HOLD = "benchmark"
 
 
@@ -83,7 +83,7 @@ WAYS = {
     "Right: also a noisy forward pass": Way(Noise(BFLOAT16, forward=FLOAT32)),
     "Right: last bits of fp32 in gradients": Way(),
 }
-"""The resumes from each snapshot, in their order. The last one trains on, and so makes the next first pass."""
+"""The resumes from each snapshot."""
 
 
 class Failure(Exception):
@@ -101,11 +101,11 @@ def warmed_up(recipe: Recipe) -> Training:
     return training
 
 
-def train(training: Training, way: Way, snapshot_at: int) -> None:
-    """Resumes, and fails `REPEATED` steps after ``snapshot_at``. No other step gets a snapshot."""
+def train(training: Training, way: Way, snapshot_at: int, repeated: int) -> None:
+    """Resumes, and fails ``repeated`` steps after ``snapshot_at``. No other step gets a snapshot."""
     state = seamark.track(None, model=training.model, optimizer=training.optimizer, max_overhead=None)
     for batch in state.epoch(DataLoader(training.stream, batch_size=None)):
-        if state.step == snapshot_at + REPEATED:
+        if state.step == snapshot_at + repeated:
             raise Failure
         if way.harm and state.step == snapshot_at:
             way.harm(training)
@@ -116,68 +116,87 @@ def train(training: Training, way: Way, snapshot_at: int) -> None:
         train_step(training.model, training.optimizer, batch, way.noise)
 
 
-def attempt(training: Training, way: Way, snapshot_at: int, terminal: int) -> NoReturn:
+def attempt(work: Callable[[], None], variables: dict[str, str], terminal: int) -> NoReturn:
     """Runs in a new process, and writes to the file descriptor ``terminal``."""
+    os.dup2(terminal, 2)
+    os.environ.update(variables)
     try:
-        os.dup2(terminal, 2)
-        if way.harm:
-            # This keeps the first pass for the next attempt.
-            os.environ[STOP_IF_DIFFERENT] = "1"
-        with contextlib.suppress(Failure, RestartAbort):
-            train(training, way, snapshot_at)
+        with contextlib.suppress(Failure):
+            work()
+    except SystemExit as end:
+        os._exit(end.code)
     except BaseException:
         traceback.print_exc()
         os._exit(1)
     os._exit(0)
 
 
-def terminal_of(training: Training, way: Way, snapshot_at: int) -> str:
-    """Runs an attempt, and returns what it has printed."""
+def run_attempt(work: Callable[[], None], memory: int, *, may_fall: bool) -> tuple[bool, str]:
+    """Runs an attempt. Returns whether it has fallen back, and what it has printed."""
+    variables = {MEMORY_FD: str(memory), ACCEPT_DIFFERENCE.name: "0" if may_fall else "1"}
     reading, writing = os.pipe()
     if not (child := os.fork()):
-        attempt(training, way, snapshot_at, writing)
+        attempt(work, variables, writing)
     os.close(writing)
     with open(reading) as pipe:
         text = pipe.read()
-    if os.waitpid(child, 0)[1]:
+    code = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
+    if code not in (0, RESTART_ALL_EXIT_CODE):
         raise click.ClickException(f"an attempt has failed:\n{text}")
-    return text
+    return code == RESTART_ALL_EXIT_CODE, text
 
 
-def count_differences(name: str, rollbacks: int) -> Counter[str]:
-    """Returns for each way how many of its resumes were said to differ."""
+def copy_of(memory: int) -> int:
+    """Copies the written parts of a job's memory, so that a fall does not affect the other attempts."""
+    copy = memfd_create(MEMFD_NAME)
+    size = os.fstat(memory).st_size
+    os.ftruncate(copy, size)
+    end = 0
+    # There is no data after the last hole.
+    with contextlib.suppress(OSError):
+        while end < size:
+            start = os.lseek(memory, end, os.SEEK_DATA)
+            end = os.lseek(memory, start, os.SEEK_HOLE)
+            os.pwrite(copy, os.pread(memory, end - start, start), start)
+    return copy
+
+
+def count_falls(name: str, rollbacks: int, repeated: int) -> Counter[str]:
+    """Returns for each way how many of its resumes have fallen back."""
     training = warmed_up(RECIPES[name])
     # Otherwise each process would copy the pages of all objects when it looks for the script's loaders.
     gc.freeze()
     memory = memfd_create(MEMFD_NAME)
-    os.environ[MEMORY_FD] = str(memory)
-    terminal_of(training, Way(), REPEATED)
     counts = Counter[str]()
-    for start in range(REPEATED, REPEATED * (rollbacks + 1), REPEATED):
+    for start in range(INTERVAL, INTERVAL * (rollbacks + 1), INTERVAL):
+        run_attempt(partial(train, training, Way(), start, repeated), memory, may_fall=False)
         for title, way in WAYS.items():
-            is_last = title == next(reversed(WAYS))
-            text = terminal_of(training, way, start + REPEATED if is_last else start)
-            differs = re.search("the resumed run differs.*", text)
-            if not differs and f"resumed from step {start}; checked {REPEATED} repeated steps" not in text:
+            copy = copy_of(memory)
+            has_fallen, text = run_attempt(partial(train, training, way, start, repeated), copy, may_fall=True)
+            os.close(copy)
+            if not has_fallen and f"resumed from step {start}; checked {repeated} repeated step" not in text:
                 raise click.ClickException(f"the resume from step {start} was not checked:\n{text}")
-            if bool(differs) != bool(way.harm):
+            if has_fallen != bool(way.harm):
                 click.echo(f"{name}, {title}: {text}", err=True)
-            counts[title] += bool(differs)
+            counts[title] += has_fallen
     os.close(memory)
     return counts
 
 
 @click.command(context_settings={"show_default": True})
 @click.option("--rollbacks", default=100, help="The snapshots of each model, from which each kind of resume starts.")
+@click.option(
+    "--repeated", default=INTERVAL, type=click.IntRange(1, INTERVAL), help="The steps that each resume repeats."
+)
 @click.option("--model", "models", type=click.Choice(list(RECIPES)), multiple=True, help="Measure only these.")
-def main(rollbacks: int, models: tuple[str, ...]) -> None:
-    """Prints how many right and wrong resumes are said to differ."""
+def main(rollbacks: int, repeated: int, models: tuple[str, ...]) -> None:
+    """Prints how many right and wrong resumes fall back."""
     torch.set_num_threads(1)
     # Each attempt would import the engine again.
     seamark.track  # noqa: B018
-    counts = {name: count_differences(name, rollbacks) for name in models or RECIPES}
+    counts = {name: count_falls(name, rollbacks, repeated) for name in models or RECIPES}
     rows = [[title, *(str(found[title]) for found in counts.values())] for title in sorted(WAYS)]
-    click.echo(markdown_table([f"Said to differ, of {rollbacks}", *counts], rows))
+    click.echo(markdown_table([f"Falls, of {rollbacks}", *counts], rows))
 
 
 if __name__ == "__main__":
