@@ -225,6 +225,8 @@ REGISTERED = (
           "Give each forked worker its own key, and its own seeds for numpy and torch."),
     Patch("random.seed", "_auto/install/seeding.py", When.AUTO,
           "Give each rank the same seed after a restart, also in numpy and torch. The script's own seed overrides it."),
+    Patch("numpy.random.default_rng", "_auto/install/seeding.py", When.AUTO,
+          "Notice a generator without a seed, which explains why a repeated step differs."),
     Patch("os.environ", "_auto/install/script.py", When.AUTO,
           "Add a `sitecustomize` module to `PYTHONPATH`, which hooks child interpreters. An existing one runs first."),
     Patch("os.environ", "_auto/install/launched_programs.py", When.CHILD,

@@ -17,7 +17,7 @@ from seamark._auto.adapters.attaching import attach
 from seamark._auto.adapters.found_trainings import tell_that_nothing_is_found
 from seamark._auto.hooks import compiling, file_hooks, loggers, native_hooks
 from seamark._auto.install.script import watch_processes
-from seamark._auto.install.seeding import seed_as_at_first
+from seamark._auto.install.seeding import seed_as_at_first, watch_new_generators
 from seamark._auto.loops import importing, loop_hooks
 from seamark._auto.run.script_run import current_run
 from seamark._base.after_import import AfterImport
@@ -49,6 +49,7 @@ def install_hooks() -> None:
         AfterImport(trainer, functools.partial(attach, own)).install()
     importing.install()
     AfterImport("torch", loop_hooks.watch_torch).install()
+    AfterImport("numpy.random", watch_new_generators).install()
     AfterImport("multiprocessing.process", watch_processes).install()
     AfterImport("safetensors.torch", _watch_safetensors).install()
     AfterImport("safetensors.numpy", _watch_safetensors_of_numpy).install()

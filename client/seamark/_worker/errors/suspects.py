@@ -17,7 +17,7 @@ class Suspects:
             The terminal names them unless the verdict is "identical".
         lost: objects that the latest restore is known to have left without their saved values. Any verdict names them.
         simulators: environments whose state is in compiled code or another process. They are stored in the trace too.
-        unseeded: loaders that give other contents each time that they load the same samples with the same seeds.
+        unseeded: the loaders and calls that have drawn without a seed since the latest restore.
         is_other_machine: whether the state is from a machine that may compute a batch with other last bits.
     """
 
@@ -50,9 +50,9 @@ class Suspects:
         """Adds variables that hold a native simulator, before or after a failure."""
         self.simulators = _with(self.simulators, names, "after a failure, this simulator begins new episodes")
 
-    def add_unseeded(self, loader: str) -> None:
-        """Adds a loader whose contents no run repeats, because they depend on the clock or on fresh entropy."""
-        self.unseeded = _with(self.unseeded, [loader], "the same samples have other contents at each loading")
+    def add_unseeded(self, source: str) -> None:
+        """Adds a loader or a call whose random numbers no run repeats."""
+        self.unseeded = _with(self.unseeded, [source], "it draws without a seed, so no resume can be identical")
 
 
 def _with(known: tuple[str, ...], names: Iterable[str], reason: str) -> tuple[str, ...]:

@@ -1,0 +1,60 @@
+"""A right run that can't repeat its steps trains on as "equivalent". One rank, without daemons."""
+
+import re
+
+import pytest
+
+from support.trials import KILLED, read
+
+SCRIPT = """\
+import ctypes, os, time
+import numpy as np
+import torch
+from parts import build, finish, update
+{set_up}
+model, optimizer = build()
+for step in range(30):
+    inputs = torch.randn(4, 4)
+    {step}
+    update(optimizer, model(inputs).square().mean())
+finish(model)
+"""
+SIMULATOR = """\
+class World:
+    def __init__(self):
+        self.engine = ctypes.CDLL(None)
+        self.reset()
+
+    def reset(self):
+        self.engine.srand48(0)
+
+    def step(self):
+        return self.engine.lrand48() / 2**29
+
+world = World()
+"""
+# The process's id chooses the step of the log, because the clock alone may choose the same one in both passes.
+TIMED_LOG = """\
+if time.time() > logged_at and step == (14 if os.getpid() == int(os.readlink("../first")) else 12):
+        logged_at = time.time()
+        torch.rand(1)"""
+NOTE_PROCESS = """\
+logged_at = time.time()
+if not os.path.islink("../first"):
+    ctypes.CDLL(None).symlink(b"%d" % os.getpid(), b"../first")
+"""
+
+
+@pytest.mark.parametrize(
+    ("set_up", "step", "cause"),
+    [
+        pytest.param(SIMULATOR, "inputs[0] += world.step()", "the simulator in world", id="simulator"),
+        pytest.param("", "inputs[0] += np.random.default_rng().normal(4)", "default_rng() in train.py", id="no seed"),
+        pytest.param(NOTE_PROCESS, TIMED_LOG, "a log that was due at another step", id="timed log"),
+    ],
+)
+def test_a_run_that_goes_on_as_with_another_seed_does_not_fall_back(trial, tmp_path, script, set_up, step, cause):
+    script.write_text(SCRIPT.format(set_up=set_up, step=step))
+    assert trial(out := tmp_path / "out", script, kill_at=2 * 18, rare=True) == KILLED, read(out)
+    assert trial(out, script, rare=True) == 0, read(out)
+    assert re.search(rf"repeated steps: equivalent, because .*{re.escape(cause)}", read(out)), read(out)
