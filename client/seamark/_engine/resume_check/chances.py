@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import itertools
 import math
 from collections.abc import Iterator, Mapping, Sequence
@@ -100,6 +101,9 @@ def follows_clock(first: Records, number: int, rate: float) -> bool:
     """
     rates = {step: record.rates[number] for step, record in first.items() if len(record.rates) > number}
     if rate in rates.values():
+        return False
+    # The rounding of a rate in a tensor is irregular too.
+    if all(ctypes.c_float(each).value == each for each in rates.values()):
         return False
     slopes = {step: rates[step + 1] - rates[step] for step in rates if step + 1 in rates}
     bends = {step: slopes[step + 1] - slopes[step] for step in sorted(slopes) if step + 1 in slopes}

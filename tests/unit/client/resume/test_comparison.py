@@ -1,5 +1,6 @@
 """The rules that turn two passes over the same steps into a verdict."""
 
+import ctypes
 import math
 import random
 import zlib
@@ -397,6 +398,7 @@ def by_clock(seed):
         (lambda step: 1 - step / 1000, lambda step: 1 - step / 1001, "differs"),
         (lambda step: math.cos(step / 100), lambda step: math.cos(step / 101), "differs"),
         (lambda step: 0.9 ** (step // 3), lambda step: 0.9 ** (step // 3 - 33), "differs"),
+        (lambda step: ctypes.c_float(1 - step / 77_777).value, lambda _: 1.0, "differs"),
         (lambda step: 1 + step % 4, lambda step: 1 + (step + 1) % 4, "differs"),
     ],
 )
