@@ -33,6 +33,13 @@ class World:
 
 world = World()
 """
+EPISODES = """\
+world.engine.srand48(os.getpid())
+
+def episodes():
+    for _ in range(30):
+        yield torch.full((4,), world.step())
+"""
 # The process's id chooses the step of the log, because the clock alone may choose the same one in both passes.
 TIMED_LOG = """\
 if time.time() > logged_at and step == (14 if os.getpid() == int(os.readlink("../first")) else 12):
@@ -58,3 +65,11 @@ def test_a_run_that_goes_on_as_with_another_seed_does_not_fall_back(trial, tmp_p
     assert trial(out := tmp_path / "out", script, kill_at=2 * 18, rare=True) == KILLED, read(out)
     assert trial(out, script, rare=True) == 0, read(out)
     assert re.search(rf"repeated steps: equivalent, because .*{re.escape(cause)}", read(out)), read(out)
+
+
+def test_a_loop_over_the_episodes_of_a_simulator_has_no_position_to_lose(trial, tmp_path, script):
+    text = SCRIPT.format(set_up=SIMULATOR + EPISODES, step="inputs[0] += seen + world.step()")
+    script.write_text(text.replace("for step in range(30)", "for seen in episodes()"))
+    assert trial(out := tmp_path / "out", script, kill_at=2 * 18, rare=True) == KILLED, read(out)
+    assert trial(out, script, rare=True) == 0, read(out)
+    assert "equivalent, because the simulator in world" in read(out)
