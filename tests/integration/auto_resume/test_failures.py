@@ -10,7 +10,8 @@ from pathlib import Path
 import pytest
 
 from support import with_deepspeed, with_torchtitan
-from support.failure_suite import ADAPTERS, Adapter, check_failures, run_job
+from support.failure_suite import ADAPTERS, Adapter, check_failures, results, run_job
+from support.unchanged_scripts import train_plainly
 
 pytestmark = pytest.mark.timeout(1500)
 
@@ -36,3 +37,6 @@ def test_a_run_with_hidden_state_is_replayed(tmp_path: Path, adapter: Adapter, m
     terminal = run_job(tmp_path, adapter, tmp_path / "out", f"update:{adapter.steps // 2 + 3}")
     assert re.search(r"falls back to a replay from step 0, because the resumed run differs", terminal), terminal
     assert "warning" not in terminal
+    command = adapter.reference or adapter.command
+    plain = train_plainly(tmp_path / "plain", command, ranks=adapter.ranks, timeout=TIMEOUT)
+    assert results(tmp_path / "out") == results(plain)

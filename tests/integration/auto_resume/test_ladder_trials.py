@@ -211,3 +211,39 @@ def test_each_training_of_a_script_has_a_ladder_of_its_own(trial, out, script):
     assert [trial(out, script), trial(out, script)] == [FELL, 0], read(out)
     assert updates(out) == (5 + 16) + (1 + 1) + (1 + 24)
     check_like_plain_python(trial, out, script)
+
+
+LIGHTNING = """\
+import ctypes, lightning, torch
+from lightning.pytorch.callbacks import ModelCheckpoint
+from lightning.pytorch.loggers import CSVLogger
+from parts import build, finish
+
+class Module(lightning.LightningModule):
+    def training_step(self, rows):
+        loss = self.net(rows).square().mean() * ctypes.CDLL(None).lrand48() / 2**30
+        self.log("loss", loss)
+        return loss
+
+    def configure_optimizers(self):
+        return optimizer
+
+ctypes.CDLL(None).srand48(1)
+model = Module()
+model.net, optimizer = build()
+trainer = lightning.Trainer(
+    accelerator="cpu", max_epochs=4, log_every_n_steps=1, enable_progress_bar=False, enable_model_summary=False,
+    logger=CSVLogger("logs", flush_logs_every_n_steps=2), callbacks=[ModelCheckpoint("saves", save_last=True)],
+)
+trainer.fit(model, torch.utils.data.DataLoader(torch.randn(24, 4), 4), ckpt_path="last")
+finish(model)
+"""
+
+
+def test_a_trainer_is_replayed_although_it_could_find_its_own_checkpoint(trial, out, script):
+    script.write_text(LIGHTNING)
+    assert [trial(out, script, kill_at=at) for at in (AFTER_STEP_15, 0, 0)] == [KILLED, FELL, 0], read(out)
+    assert trial(plain := out.with_name("plain"), script, resumes=False) == 0, read(plain)
+    assert [name for name, _ in tree(out)] == [name for name, _ in tree(plain)], read(out)
+    for name in ("result", "logs/lightning_logs/version_0/metrics.csv"):
+        assert read(out, name) == read(plain, name)
