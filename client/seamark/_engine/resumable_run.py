@@ -111,6 +111,8 @@ class ResumableRun:
         self.step_of_files: int | None = None
         self._secured = 0
         """The latest step that needs no further snapshot."""
+        self._newest_step = 0
+        """The step of the newest state that `restore` has kept. After a fall, the run begins before it."""
         self.has_snapshot_in_memory = False
         self._disk: DiskStorage | None = None
         self._memory_storage: MemoryStorage | None = None
@@ -225,6 +227,7 @@ class ResumableRun:
         found = peers.read() or next(filter(None, (storage.read(state.packed) for storage in storages)), None)
         with_files = self._go_back_to_files(state, loaded_step, found.step) if found else None
         newest = with_files or found
+        self._newest_step = newest.step if newest else 0
         source_of_newest = newest.source if newest else ""
         found = self._choose_state(newest, state, loaded_step)
         if found is None and self.parent and self.parent[1]:
@@ -323,7 +326,7 @@ class ResumableRun:
         """
         if self._disk and self._disk.has_gone_back:
             with explained():
-                self._disk.confirm_rollback(self.step)
+                self._disk.confirm_rollback(self._newest_step)
         self.guard.before_step(self.step)
         self.is_in_step = True
         self.updates_before = UPDATES.count

@@ -93,7 +93,7 @@ COORDINATOR = (
     _counter("seamark_repeated_steps_total", "Finished steps that were computed again after failures"),
     _counter(
         "seamark_resume_checks_total",
-        "Checks of resumes, by outcome (identical, close, equivalent, incomplete, differs or not_checked),",
+        "Checks of resumes, by outcome (identical, close, equivalent, incomplete, differs, fell_back or not_checked),",
         "outcome",
     ),
     _gauge("seamark_shards", "Shards of the running jobs by state.", "state"),
