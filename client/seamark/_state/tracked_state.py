@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import time
 import weakref
 from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any
@@ -95,8 +96,8 @@ class TrackedState(LoopState):
         self.step_meter = StepMeter()
         self.epoch: Callable[[], Epoch[Any] | None] = lambda: None
         """Returns the loader whose batches are the steps."""
-        self.progress: Callable[[], tuple[int | None, float]] = lambda: (0, 0.0)
-        """Returns the current value of ``Metadata.progress``."""
+        self.origin: tuple[int | None, float] = (0, time.monotonic())
+        """The step in ``Metadata.progress``, and the monotonic time from which its seconds count."""
         self.begins_epoch: Callable[[], bool] = bool
         """Returns whether the next step is the first of an epoch."""
         watch_loaders()
@@ -204,7 +205,9 @@ class TrackedState(LoopState):
         if positions := endless.positions():
             packed |= entries(endless_passes=positions)
         packed |= entries(generators=generators, workers=running_workers(), failures=tuple(self.failures))
-        packed |= entries(pacing=self.pacing, longest_pause=PAUSES.longest, trace=self.trace, progress=self.progress())
+        packed |= entries(pacing=self.pacing, longest_pause=PAUSES.longest, trace=self.trace)
+        first_step, began_at = self.origin
+        packed |= entries(progress=(first_step, time.monotonic() - began_at))
         if self.setup.described:
             packed |= entries(setup=self.setup.described)
         if self.recorded_loss:

@@ -9,7 +9,6 @@ from __future__ import annotations
 import contextlib
 import math
 import time
-from collections.abc import Callable
 from typing import NamedTuple, NoReturn
 
 from msgspec.structs import replace
@@ -212,10 +211,10 @@ class Descent:
             if self._announced != b"%d" % self.rung:
                 report_verdict(fall)
 
-    def begin(self, saved: Metadata | None, step: int, *, is_of_parent: bool) -> Callable[[], tuple[int | None, float]]:
+    def begin(self, saved: Metadata | None, step: int, *, is_of_parent: bool) -> tuple[int | None, float]:
         """Notes that the loop begins at ``step``, from the state ``saved`` or without one.
 
-        Returns the function that gives the current value of ``Metadata.progress``.
+        Returns the value for ``TrackedState.origin``.
         """
         history = self._history
         self._step = step
@@ -229,11 +228,11 @@ class Descent:
             origin, seconds = self._origin, self._seconds
         else:
             origin, seconds = step, 0.0
-        self._began = began = time.monotonic() - seconds
+        self._began = time.monotonic() - seconds
         self._listen()
         if self.is_behind:
             self._plan_snapshot(self.newest_step + 1)
-        return lambda: (origin, time.monotonic() - began)
+        return origin, self._began
 
     @property
     def run_id(self) -> str:

@@ -60,7 +60,7 @@ class ResumeChecker:
         self._rank, self._ranks, self._resumed_from = own_rank(), world_size(), run.step
         self._source, directory = run.call.state_source, run.training.directory
         state.trace = run.descent.run_id
-        state.progress = run.descent.begin(saved, run.step, is_of_parent=run.is_of_parent)
+        state.origin = run.descent.begin(saved, run.step, is_of_parent=run.is_of_parent)
         self._trace = StoredTrace(state.trace, run.training.memory, directory and urls.absolute(directory))
         self._state, state.recorded_loss = state, (saved or {}).get("recorded_loss")
         self._recorder = Recorder(state, self._after_observation)
