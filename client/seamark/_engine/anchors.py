@@ -48,7 +48,8 @@ class Anchors:
         self.is_needed = False
         self.planned_step = NEVER
         self._epoch_step = 0
-        self._epoch_length = 0
+        self._next_epoch = 0
+        """The step at which the next epoch is expected. A loop that ends with ``break`` does not announce it."""
         self._has_epochs = False
         self._written_at = now = time.monotonic()
         self._blocking = Allowance(BLOCKED_SHARE, MOST_BLOCKED, now)
@@ -85,8 +86,12 @@ class Anchors:
     def note_epoch(self, step: int) -> None:
         """Notes that ``step`` is the first of an epoch."""
         if step > self._epoch_step:
-            self._epoch_length = step - self._epoch_step
+            self._next_epoch = 2 * step - self._epoch_step
             self._epoch_step = step
+
+    def announce_epoch(self, step: int) -> None:
+        """Notes that ``step`` will probably be the first of an epoch. Call it before the vote on the end of a loop."""
+        self._next_epoch = step
 
     def begins_epoch(self, step: int) -> bool:
         """Returns whether ``step`` is the first of an epoch other than the run's first."""
@@ -96,7 +101,7 @@ class Anchors:
         """Returns this rank's vote before ``step``, with the fields for the anchor."""
         if step == self.planned_step and not own.loop_ends:
             self._blocking.charge(self._pacing.cost, time.monotonic())
-        next_epoch = 0 if own_rank() else self._epoch_step + self._epoch_length
+        next_epoch = 0 if own_rank() else self._next_epoch
         begins_epoch = self.begins_epoch(step) and not own.loop_ends
         return own._replace(wants_anchor=self._is_due(), begins_epoch=begins_epoch, next_epoch=next_epoch)
 
@@ -116,13 +121,8 @@ class Anchors:
 
     def follow(self, step: int, vote: Vote) -> None:
         """Sets `planned_step` from the summed votes."""
-        if not vote.wants_anchor:
-            self.planned_step = NEVER
-        elif vote.loop_ends:
-            self.planned_step = step
-        else:
-            # A loop that ends with break has no vote on its end, but its epochs mostly have one length.
-            self.planned_step = vote.next_epoch if vote.next_epoch > step else NEVER
+        following = step if vote.loop_ends else step + 1
+        self.planned_step = vote.next_epoch if vote.wants_anchor and vote.next_epoch >= following else NEVER
 
     def prepare(self, step: int, snapshot: SnapshotView, size: int, group: Any) -> Callable[[], None] | None:
         """Returns the function that writes a snapshot of ``size`` bytes as the anchor. Call it on all ranks."""

@@ -356,9 +356,11 @@ class Lifecycle:
                 self.run.check(self._state)
                 self.run.snapshots.follow_checkpoint(self.run.step + self.run.is_in_step)
 
-    def loop_exhausted(self) -> None:
+    def loop_exhausted(self, *, ends_epoch: bool = False) -> None:
         """Reports that a loop has no further step on this rank. This tells the other ranks, without waiting."""
         if self.is_stepping:
+            if ends_epoch:
+                self.run.snapshots.anchors.announce_epoch(self.run.step)
             with self.collectives():
                 self.run.vote_on_end()
 

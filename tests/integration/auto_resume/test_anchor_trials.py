@@ -49,6 +49,15 @@ def test_each_epoch_replaces_the_anchor_once_an_obstacle_needs_it(
     assert anchors_in(out) == {first_of_fourth_epoch: True}
 
 
+def test_a_batch_that_gets_several_updates_is_no_epoch(trial, tmp_path, script):
+    critic = f"for _ in range(3):\n            update(optimizer, model(step).mean())\n        {OBSTACLE}"
+    script.write_text(SCRIPT.format(epochs=5, steps="torch.randn(5, 4, 4)", step=critic))
+    out = tmp_path / "out"
+    assert trial(out, script, kill_at=2 * 75, rare=True) == KILLED, read(out)
+    (step,) = anchors_in(out)
+    assert step == 3 * 15
+
+
 @pytest.mark.parametrize(
     ("epochs", "steps", "step"),
     [

@@ -125,6 +125,10 @@ class Cursor:
         self.state.unchanged = UnchangedTensors(self.state.state)
         return self.state.for_snapshot() | entries(levels=[self.outermost.packed() | {"ended": [], "is_over": True}])
 
+    def has_epochs(self, level: Level) -> bool:
+        """Whether the iterations of a loop around another are epochs, and not batches that get several updates."""
+        return level is self.outermost or level.source.first_number is not None
+
     def stretch_in(self, level: Level, ended: int = 0) -> Stretch:
         """Identifies the code of a loop's iteration that follows ``ended`` of its inner training loops."""
         return self._levels.index(level) - self._levels.index(self.outermost), ended

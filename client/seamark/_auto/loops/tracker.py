@@ -362,7 +362,7 @@ class Tracker:
         if self._has_updated:
             self._has_updated = self._has_voted = False
             lifecycle.step_ended()
-            if level.has_inner:
+            if level.has_inner and cursor.has_epochs(level):
                 lifecycle.epoch_begins()
             lifecycle.step_begins()
         elif level.items.taken > 1 and not level.has_inner:
@@ -397,11 +397,17 @@ class Tracker:
             if self._has_updated:
                 self._has_voted = True
                 lifecycle.step_ended()
-            lifecycle.loop_exhausted()
+            lifecycle.loop_exhausted(ends_epoch=not is_outermost and self._ends_epoch(cursor, level))
         if is_outermost:
             lifecycle.confirm_end()
             if self._cursor and not cursor.state.is_cut_short:
                 script_handlers.forget_requests()
+
+    def _ends_epoch(self, cursor: Cursor, level: Level) -> bool:
+        """Whether the inner loop ``level`` is expected to be the last that trains in its epoch."""
+        parent = self.levels[self.levels.index(level) - 1]
+        has_more = self._discovery.expects_inner_loop(parent.site.name, len(parent.ended) + 1)
+        return cursor.has_epochs(parent) and not has_more
 
     def _leave(self, level: Level) -> None:
         if level not in self.levels:
