@@ -44,7 +44,7 @@ from seamark._torch.modules import STRUCTURE, SUBMODULES, has_reducer
 from seamark._torch.tensors import is_sharded
 
 LONG = 256
-"""The items of a longer container are not followed, except for parts of models, input files, and `MOST_TENSORS`."""
+"""The items of a longer container are not followed, except for models, input files and up to `MOST_TENSORS`."""
 MOST_TENSORS = 4_000
 MOST_OBJECTS = 50_000
 """The maximum number of objects that the walk records outside of models and optimizers."""
@@ -329,7 +329,7 @@ class Baseline:
                 self._open_within_limits(node, thing)
             elif kind is Kind.ITERATOR:
                 self._reach_file_of(node, thing)
-            elif kind and not node.is_of_model and kinds.sign_of_opaque(thing) is not None:
+            elif kind and not _is_weight_or_buffer(node) and kinds.sign_of_opaque(thing) is not None:
                 self.watches.all[id(thing)] = OpaqueWatch(thing)
 
     def _open_within_limits(self, node: Node, thing: Any) -> None:
@@ -352,7 +352,7 @@ class Baseline:
 
     def _watch_data(self, node: Node, thing: Any) -> None:
         # A tensor with a weak reference can't be swapped, which torch does with those of models.
-        is_of_model = isinstance(thing, nn.Parameter) or (len(node.path) > 3 and node.path[-3] in STRUCTURE)
+        is_of_model = _is_weight_or_buffer(node)
         is_compared = not isinstance(thing, nn.Parameter) and self._small < MOST_SMALL and is_small(thing)
         self._small += is_compared
         when_freed = None if is_of_model else self._has_freed.append
@@ -546,6 +546,10 @@ def _is_elsewhere(nodes: Mapping[int, Node], is_closed: Callable[[Any], bool], t
     return (id(thing) in nodes and nodes[id(thing)].get() is thing) or is_closed(thing)
 
 
+def _is_weight_or_buffer(node: Node) -> bool:
+    return isinstance(node.get(), nn.Parameter) or (len(node.path) > 3 and node.path[-3] in STRUCTURE)
+
+
 def _has_room(node: Node, kind: type) -> bool:
     if issubclass(kind, kinds.TRAINING_CLASSES) or is_users_class(kind) or kinds.is_environment(kind):
         node.room = None
@@ -569,18 +573,19 @@ def _is_long(items: Any, node: Node) -> bool:
         return False
     if node.is_data_set:
         return True
-    if any(map(_holds_input_file, itertools.islice(items, 4))):
+    # Many samples may share one archive.
+    if len({id(file) for item in itertools.islice(items, 4) for file in _input_files_in(item)}) >= 4:
         return False
     return not issubclass(type(next(iter(items))), torch.Tensor | nn.Module) or len(items) > MOST_TENSORS
 
 
-def _holds_input_file(thing: Any) -> bool:
-    """Whether ``thing`` is an input file or a reader of one, or a record with such a member."""
+def _input_files_in(thing: Any) -> list[Any]:
+    """Returns the input files and the readers of such files among ``thing`` and its first members."""
     members = [thing]
     if type(thing) not in SCALARS and kinds.kind_of(thing) is Kind.OPEN:
         for part in kinds.container_kinds(type(thing)):
             members += itertools.islice(kinds.each_member(thing, part), MOST_FIELDS)
-    return any(input_files.is_input_file(each) or input_files.file_of_reader(each) for each in members)
+    return [each for each in members if input_files.is_input_file(each) or input_files.file_of_reader(each)]
 
 
 def shown(path: Path) -> str:

@@ -110,7 +110,7 @@ class ObjectHasher(pickle.Pickler):
         self._sink.hasher.reset()
         try:
             self.dump(thing)
-        except RecursionError:
+        except RuntimeError:  # it is too deep, or another thread is changing it
             self.clear_memo()
         return self._sink.hasher.intdigest()
 

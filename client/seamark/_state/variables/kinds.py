@@ -212,8 +212,8 @@ def sign_of_opaque(thing: Any) -> object:
         return None if thing.closed else thing.tell()
     if is_standard(kind) and hasattr(kind, "hexdigest"):
         return thing.hexdigest() if thing.digest_size else thing.hexdigest(8)
-    if issubclass(kind, torch.Tensor) and not (isinstance(thing, nn.Parameter) or thing.is_inference()):
-        return version_of(thing)
+    if issubclass(kind, torch.Tensor) and not nn.parameter.is_lazy(thing):
+        return None if thing.is_inference() else version_of(thing)
     return None
 
 

@@ -29,6 +29,7 @@ from seamark._state.variables.growth import GROWTH, is_never_shortened
 from seamark._state.variables.kinds import ITEMS, SEQUENCE, Kind
 from seamark._state.variables.losses import Loss, is_scripts_own
 from seamark._state.variables.reader import VariableReader
+from seamark._state.variables.watches import DataWatch
 from seamark._state.variables.writer import SMALL, WHOLE, Budget, Others, VariableWriter
 from seamark._torch.data_loader import watcher_of
 from seamark._torch.tensors import has_memory, is_sharded, local
@@ -99,7 +100,8 @@ class Variables:
         """
         self._weights = [weight for weight in weights if kinds.kind_of(weight) is Kind.DATA]
         self._find_addresses()
-        watched, addresses = self.baseline.watches.all.items(), sorted(self._by_address)
+        addresses = sorted(self._by_address)
+        watched = [(key, watch) for key, watch in self.baseline.watches.all.items() if isinstance(watch, DataWatch)]
         aliases = [key for key, watch in watched if self._is_in_weight(watch.get(), addresses)]
         self.baseline.leave_out({*aliases, *map(id, self._weights), *map(id, others)})
         self.baseline.watches.read_digests()

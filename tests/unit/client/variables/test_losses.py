@@ -118,6 +118,16 @@ def test_what_belongs_to_a_process_is_no_loss(case: str) -> None:
     assert (SUSPECTS.lost, known_losses(), known_obstacles()) == ((), (), ())
 
 
+def test_a_sparse_buffer_is_left_to_the_state_of_its_model() -> None:
+    class Graph(nn.Module):
+        def __init__(self) -> None:
+            super().__init__()
+            self.register_buffer("edges", torch.eye(2).to_sparse())
+
+    through_a_fault(Graph, lambda model: model.edges.mul_(2))
+    assert (SUSPECTS.lost, known_losses()) == ((), ())
+
+
 def test_a_container_with_such_data_is_an_obstacle_before_the_failure() -> None:
     through_a_fault(make, lambda root: root.items.append(match()))
     assert [obstacle.cause for obstacle in known_obstacles()] == ["the Match in root.items"]
