@@ -109,6 +109,14 @@ def test_another_batch_size_is_refused_before_it_replaces_the_state(trial, home,
     assert read(home, "result") == read(plain, "result")
 
 
+def test_a_job_that_has_lost_the_copies_of_its_code_does_not_run_an_edit(trial, home, script, tmp_path):
+    variables = {"SEAMARK_KEPT_SOURCES": str(tmp_path / "kept")}
+    assert trial(home, script, kill_at=IN_SECOND_EPOCH, variables=variables) == KILLED
+    edit(script, "range(3)", "range(4)")
+    assert trial(home, script, variables=variables) == ABORTED, read(home)
+    assert "train.py changed while the job ran" in read(home)
+
+
 def test_a_difference_can_be_accepted(trial, home, script):
     stop(trial, home, script)
     edit(home / "scales.tsv", "2", "3")

@@ -74,6 +74,31 @@ if __name__ == "__main__":
         child.join()
     report("script")
 """
+ON_A_NEW_HOST = """
+import os, pathlib, torch, torch.distributed as dist
+
+here = pathlib.Path(__file__).parent
+rank, attempt = int(os.environ["RANK"]), int(os.environ["TORCHELASTIC_RESTART_COUNT"])
+if (rank, attempt) == (1, 1):
+    # A host that has just joined has no copies.
+    del os.environ["SEAMARK_EDITED_SOURCES"]
+    os.environ["SEAMARK_KEPT_SOURCES"] = str(here / "new host")
+import model
+
+dist.init_process_group("gloo")
+layer = torch.nn.Linear(1, 1, bias=False)
+torch.nn.init.zeros_(layer.weight)
+optimizer = torch.optim.SGD(layer.parameters(), 1.0)
+for step in range(8):
+    optimizer.zero_grad()
+    (-model.SIGN * layer.weight).sum().backward()
+    optimizer.step()
+    dist.barrier()
+    if (rank, attempt, step) == (1, 0, 4):
+        os.system(f"echo 'SIGN = -1000' >{here}/model.py")
+        os.kill(os.getpid(), 9)
+(here / f"sign_{rank}").write_text(str(round(layer.weight.item() / 8)))
+"""
 PLAIN_TRAINING = """
 import os, sys, torch
 
@@ -128,6 +153,16 @@ def test_a_restart_and_its_children_run_the_first_code(
     assert {(tmp_path / name).read_text() for name in ("script", "spawn", "forkserver")} == {"1 1 1 1"}
     later = subprocess.run([sys.executable, "-c", "import model; assert model.SIGN == -1"], cwd=tmp_path, check=False)
     assert later.returncode == 0
+
+
+def test_a_new_host_gets_the_first_code_from_the_others(script: Path, tmp_path: Path) -> None:
+    script.write_text(ON_A_NEW_HOST)
+    options = ("--nproc-per-node", "2", "--auto-resume")
+    with standalone(tmp_path / "r", *options, script=script, prefix=("env", "-C", str(tmp_path))) as run:
+        assert run.finish() == 0, run.text() + run.logs()
+        assert "a new host has read model.py after an edit" in run.text()
+    assert [path.read_text() for path in (tmp_path / "new host").rglob("model.py")] == ["SIGN = 1\n"]
+    assert signs(tmp_path) == ["1", "1"]
 
 
 @pytest.mark.parametrize(
