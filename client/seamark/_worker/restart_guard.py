@@ -26,7 +26,8 @@ MOST_BYTES = 64 << 20
 """How much of the outputs is held in memory, in case the setup code of a script that does not resume changes them."""
 SAVE = re.compile(r"(?i)\.(pth?|safetensors|pkl|npz|tar|bin|zip|keras|distcp)$|(ckpt|checkpoint|state)[^/]*(/[^/]*)?$")
 """Matches the paths from which a script may resume."""
-NO_OUTPUT = re.compile(r"^/(dev|proc|sys)/|/\.|__pycache__|torchinductor|\.lock$")
+NO_OUTPUT = re.compile(r"/\.\w|__pycache__|torchinductor|\.lock$")
+"""Matches hidden files, caches and locks, by their paths from the working directory."""
 
 
 class RestartGuard:
@@ -120,7 +121,7 @@ class _Watch:
             return
         if reads:
             self._guard.note_resume()
-        elif not NO_OUTPUT.search(os.path.relpath(path)) and not NO_OUTPUT.match(path):
+        elif not NO_OUTPUT.search(f"/{os.path.relpath(path)}"):
             self._guard.hold(os.path.abspath(path))
         if self._is_training:
             self._guard.check()
