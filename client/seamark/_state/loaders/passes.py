@@ -190,8 +190,6 @@ class Pass:
             return passes.stand_in(self.kind)
         began = 0.0 if self.can_skip or self.workers.count else time.perf_counter()
         try:
-            if self._saved and (drawn := self._saved.get("kept", {}).get(self.handed)):
-                put_back_random_numbers(from_bytes(drawn))
             batch = self.kept.load(self.handed, original, iterator) if self.kept.is_possible else original(iterator)
         except StopIteration:
             self.has_ended = True
@@ -339,7 +337,7 @@ class Pass:
     def packed(self) -> dict[str, Any]:
         """Returns the state of this pass as plain data."""
         self._packed_begin = self._packed_begin or to_bytes(self._begin)
-        kept = {"kept": dict(self.kept.draws)} if self.kept.are_kept() else {}
+        kept = {"kept": self.kept.packed()} if self.kept.are_kept() else {}
         return kept | {
             "begin": self._packed_begin,
             "seed": self.seed,
@@ -373,6 +371,8 @@ class Pass:
     def go_back_to(self, saved: Mapping[str, Any] | None, length: int, *, skips: bool) -> None:
         """Prepares to fast-forward to ``saved``. If that is None, the pass had ended after ``length`` batches."""
         self._saved, before = saved, BatchForm.saved_in(saved)
+        if saved and "kept" in saved:
+            self.kept.repeat_from(saved["kept"])
         needs_each_batch = saved is not None and ("kept" in saved or saved.get("may drift"))
         if skips and self.can_skip and not needs_each_batch and not (before and before.is_resized_to(self.batching)):
             # One batch is loaded first, for a stand-in.
@@ -406,6 +406,7 @@ class Pass:
 
     def arrive(self) -> bool:
         """Finishes fast-forwarding. Returns whether the sampler produced the same indices as originally."""
+        self.kept.stop_repeating()
         orders, self._saved, self._jump = self._saved["orders"] if self._saved else {}, None, range(0)
         return all(self._orders.get(number, digest) == digest for number, digest in orders.items())
 

@@ -21,6 +21,7 @@ from seamark._state.loaders.batches import Batches
 from seamark._state.loaders.process_loaders import expect_workers, running_workers, watch_loaders
 from seamark._state.loaders.resizing import RESIZING
 from seamark._state.loaders.samples import BatchForm, batch_size_of, resized
+from seamark._state.loaders.stored_positions import ByStep, StoredPositions
 from seamark._state.random_numbers import mixed_seed
 from seamark._state.schema import Position
 from seamark._torch.group import gather, of_rank, on_all_ranks
@@ -78,9 +79,13 @@ class Positions:
 
     def __init__(self, memory: HostMemory | None, before: Positions | None) -> None:
         self._rank = dist.get_rank()
-        self._area = memory.area(f"positions {self._rank}") if memory else None
+        self._stored = StoredPositions(memory, self._rank) if memory else None
         self._loaders: list[Batches[Any]] = []
-        self._known: dict[int, list[Position]] = before._known if before else self._read()
+        self._known: ByStep = {}
+        if before:
+            self._known = before._known
+        elif self._stored:
+            self._known = self._stored.read()
         self.saved: Saved | None = before.saved if before else None
         """The positions of all ranks at the last saved state."""
 
@@ -155,12 +160,12 @@ class Positions:
             return
         self._known = {begin: positions for begin, positions in self._known.items() if begin == step - 1}
         self._known[step] = [batches.position() for batches in self._loaders]
-        if self._area is not None:
+        if self._stored is not None:
             try:
-                self._area.write_header(pickle.dumps(self._known))
+                self._stored.write(self._known)
             except OSError as error:
                 log.error("the position in the data is not kept: %s", error)
-                self._area = None
+                self._stored = None
 
     def save(self, step: int) -> Saved | None:
         """The positions of all ranks at this step. All ranks call this together."""
@@ -183,10 +188,6 @@ class Positions:
     def _at(self, step: int, number: int) -> Position | None:
         positions = self._known.get(step, [])
         return positions[number] if number < len(positions) else None
-
-    def _read(self) -> dict[int, list[Position]]:
-        header = self._area.read_header() if self._area else b""
-        return dict(pickle.loads(header)) if header else {}
 
 
 class KeptWorkers:

@@ -22,10 +22,12 @@ from seamark._state.loaders.counters import put_back_counters, put_back_shared_e
 from seamark._state.loaders.endless import EndlessPass, living_loaders
 from seamark._state.loaders.orders import put_back_orders
 from seamark._state.loaders.passes import Pass, kind_of_loader, taking_passes, without_batch_size
-from seamark._state.loaders.workers import States, Workers
+from seamark._state.loaders.workers import States, Workers, without_changes
 from seamark._state.random_numbers import put_back_random_numbers
 from seamark._state.variables.kinds import attributes_of
 from seamark._torch import data_loader
+
+BRIEF_BYTES = 1 << 20
 
 
 class SavedWorkers(NamedTuple):
@@ -96,6 +98,11 @@ def running_workers() -> list[tuple[Any, ...]]:
     return found + [
         tuple(saved) for saved, owners in _unclaimed if not owners or any(owner() is not None for owner in owners)
     ]
+
+
+def workers_in_brief() -> list[tuple[Any, ...]]:
+    """Returns `running_workers` without large changes in their datasets, for a record that any step may make."""
+    return [(*others, without_changes(states, above=BRIEF_BYTES)) for *others, states in running_workers()]
 
 
 def expect_workers(saved: Sequence[tuple[Any, ...]] | None) -> None:

@@ -258,9 +258,12 @@ class Workers:
             self._ended[report.worker] = whole
 
 
-def without_changes(states: Mapping[int, States]) -> dict[int, States]:
-    """Returns the states of each worker without the changes in its dataset."""
-    return {number: {key: each[key] for key in each if key != CHANGES} for number, each in states.items()}
+def without_changes(states: Mapping[int, States], above: int = 0) -> dict[int, States]:
+    """Returns the states of each worker without the changes in its dataset, if these have ``above`` that many bytes."""
+    return {
+        number: {key: state for key, state in each.items() if key != CHANGES or len(state) <= above}
+        for number, each in states.items()
+    }
 
 
 # --- in a worker -------------------------------------------------------------------------------------------

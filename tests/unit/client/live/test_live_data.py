@@ -13,13 +13,16 @@ import pytest
 import torch
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset, RandomSampler
 
+from seamark._base.system_calls import memfd_create
 from seamark._migrations.state import upgrade
 from seamark._state.known_losses import forget_losses, known_losses
 from seamark._state.loaders.batch_digest import digest_of_batch
 from seamark._state.loaders.batches import Batches
 from seamark._state.loaders.positions import Division, Positions, fitted
+from seamark._state.loaders.stored_positions import StoredPositions
 from seamark._state.schema import Position, entries, metadata
 from seamark._worker.connection.notices import tell_user
+from seamark._worker.host.host_memory import Area, HostMemory
 
 with warnings.catch_warnings():
     warnings.simplefilter("ignore")
@@ -133,6 +136,19 @@ def test_a_loader_goes_back_to_its_position_in_a_snapshot(call) -> None:
     before.keep(2)
     after.go_back(2, before.packed(2))
     assert taken(after.open(distributed(), 2, 0), 4) == taken(first, 4)
+
+
+def test_the_large_beginning_of_a_pass_is_stored_once(monkeypatch) -> None:
+    with open(memfd_create("positions"), "rb") as file:
+        memory, written = HostMemory(file.fileno()), []
+        write = Area.write_header
+        stored = StoredPositions(memory, 0)
+        monkeypatch.setattr(Area, "write_header", lambda area, data: (written.append(len(data)), write(area, data)))
+        passes = 1, {0: {"begin": bytes(1 << 20), "seed": 3}}
+        for step in range(5):
+            stored.write({step: [Position(taken=step, passes=passes)]})
+        assert StoredPositions(memory, 0).read() == {4: [Position(taken=4, passes=passes)]}
+    assert sum(size > 1 << 20 for size in written) == 1
 
 
 def test_a_loader_without_batches_is_named() -> None:
