@@ -14,6 +14,7 @@ import torch
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset, RandomSampler
 
 import seamark
+from seamark._base.job_settings import ACCEPT_DIFFERENCE
 from seamark._state.known_losses import forget_losses, known_losses
 from seamark._state.loaders import replay
 from seamark._state.loaders.batches import Epoch
@@ -33,6 +34,8 @@ class Fault(Exception):
 @pytest.fixture(autouse=True)
 def _own_process(monkeypatch):
     monkeypatch.setattr("seamark.inprocess.call_wrapper.CallWrapper.next_place", lambda _: (0, 0))
+    # A loss would otherwise end the process, for the next rung of the ladder.
+    monkeypatch.setenv(ACCEPT_DIFFERENCE.name, "1")
     yield
     new_process()
 
