@@ -28,7 +28,7 @@ from seamark._state.layout import SMALL
 from seamark._state.loaders import endless
 from seamark._state.loaders.batches import Epoch
 from seamark._state.loaders.orders import note_first_orders
-from seamark._state.loaders.process_loaders import expect_workers, running_workers, watch_loaders
+from seamark._state.loaders.process_loaders import expect_workers, running_workers, watch_loaders, workers_in_brief
 from seamark._state.logger_flush import LoggerFlush
 from seamark._state.loop_state import LoopState
 from seamark._state.random_numbers import get_random_numbers, put_back_random_numbers
@@ -296,7 +296,7 @@ class TrackedState(LoopState):
             "generators": get_random_numbers(),
             "objects": self._small(),
             "flags": self.state.settings.changed_flags(),
-            "workers": running_workers(),
+            "workers": workers_in_brief(),
             "endless passes": endless.positions(),
             "variables": self.variables and to_bytes(self.variables.small()),
         }
