@@ -18,8 +18,6 @@ from seamark._storage.traces import GRADIENTS, MACHINE, StepRecord
 EQUAL_STEPS = 3
 JUMP = 0.05
 """The tolerance for a loss that only a forward pass can make noisy, as a share of its usual change in a step."""
-MOST_ON_CPU = 0.01
-"""The limit of that tolerance on a CPU, relative to the loss."""
 LAST_BITS_ON_CPU, LAST_BITS_ON_GPU = 1e-5, 1e-3
 """The relative tolerances in a deterministic run. A batch of another shape may still get another kernel."""
 ON_OTHER_MACHINE = 0.05
@@ -110,7 +108,7 @@ class LossJudge:
         jump = JUMP * _usual_change(self._first, record, number)
         if self._is_on_other_machine:
             return max(least, jump, ON_OTHER_MACHINE * size, ZERO)
-        return max(least, jump if record.on_gpu else min(jump, MOST_ON_CPU * size))
+        return max(least, jump)
 
     def _has_same_kernels(self, record: StepRecord) -> bool:
         # On a GPU, each process may choose its kernels by timing them.

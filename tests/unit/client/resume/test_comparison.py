@@ -111,10 +111,11 @@ def test_a_loss_before_the_first_update_has_only_the_noise_of_a_forward_pass(ste
     assert verdict(first, with_errors(first, {step: error})).outcome == outcome
 
 
-@pytest.mark.parametrize(("on_gpu", "error", "outcome"), [(0, 0.01, "close"), (0, 0.03, "differs"), (1, 0.03, "close")])
-def test_on_a_cpu_the_first_loss_has_a_limit_however_much_it_varies(on_gpu, error, outcome):
-    first = {RESUMED: first_pass(on_gpu=bool(on_gpu))[RESUMED]}
-    assert verdict(first, with_errors(first, {RESUMED: error})).outcome == outcome
+@pytest.mark.parametrize(("error", "outcome"), [(0.04, "close"), (0.06, "differs")])
+def test_the_tolerance_of_the_only_repeated_loss_grows_with_its_usual_change(error, outcome):
+    first = with_errors(first_pass(), dict.fromkeys(range(91, 116, 2), 0.9))
+    again = with_errors({RESUMED: first[RESUMED]}, {RESUMED: error})
+    assert verdict(first, again).outcome == outcome
 
 
 def test_what_noise_makes_of_a_small_first_difference_proves_nothing():
