@@ -63,7 +63,7 @@ class Anchors:
     @functools.cached_property
     def _storage(self) -> AnchorStorage:
         assert self._disk is not None
-        return AnchorStorage(self._disk)
+        return self._disk.beside(AnchorStorage)
 
     # --- a resume ------------------------------------------------------------------------------------------
 

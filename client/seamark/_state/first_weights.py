@@ -69,6 +69,7 @@ class FirstWeights:
         """The stretch that is running, until it has used the models."""
         self._is_short = False
         self._may_be_step = False
+        """Whether the stretch has entered a loop that may train, so that a use may belong to its first step."""
         self._has_used = False
         self._are_loaded = False
         """Whether a resume has put a copy into the models."""
@@ -89,7 +90,7 @@ class FirstWeights:
         self._is_short = may_skip and now - self._began_at.get(stretch, -SHORT_EPOCH) < SHORT_EPOCH
         self._began_at[stretch] = now
         self._stretch = stretch
-        self._may_be_step = self._has_used = False
+        self._may_be_step = False
         if self._loose:
             # No watch sees their use.
             self._keep(stretch, self._loose)

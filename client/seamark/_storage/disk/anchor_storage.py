@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from seamark._base.disk_space import free_bytes
@@ -11,26 +11,31 @@ from seamark._base.script_files import largest_checkpoint
 from seamark._checkpoint_files.saving import writing
 from seamark._objects.archive import JOBS, Archive
 from seamark._objects.store import StoreError
+from seamark._state.schema import Shard
 from seamark._storage.disk.disk_storage import DiskStorage
 from seamark._storage.disk.object_directory import open_directory
 from seamark._storage.disk.reader import StateReader, newest_step
 from seamark._storage.disk.room import has_plenty
+from seamark._storage.disk.state_directory import StateDirectory
 from seamark._storage.interface import Found, Template
 from seamark._storage.memory.index import SnapshotView
 from seamark._torch.group import gather, own_rank, totals
+from seamark._worker.calls.call import Call
 
 
 class AnchorStorage(DiskStorage):
-    """Reads and writes the anchor beside the ``checkpoints``, whose thread it shares. All methods are collective."""
+    """Reads and writes the anchor of the checkpoint directory ``main``. All methods are collective.
 
-    def __init__(self, checkpoints: DiskStorage) -> None:
-        self._main = main = checkpoints._directory
+    It has the same thread as the storage of the checkpoints, so their writes never overlap.
+    """
+
+    def __init__(self, main: StateDirectory, call: Call, shards: Sequence[Shard]) -> None:
+        self._main = main
         directory = open_directory(main.of_anchors, 1)
         # So a cancellation reaches either write.
         directory.streaming = main.streaming
         directory.store.is_cancelled = main.store.is_cancelled
-        super().__init__(directory, checkpoints._call, checkpoints._shards, None)
-        self.destination = checkpoints.destination
+        super().__init__(directory, call, shards, None)
         self.reports = False
 
     def find(self, until: int) -> int | None:

@@ -134,6 +134,12 @@ class DiskStorage(Storage):
         """How long the most recent save has taken so far; 0 before the first."""
         return max(0.0, self.ended - self.began)
 
+    def beside[S: DiskStorage](self, kind: Callable[[StateDirectory, Call, Sequence[Shard]], S]) -> S:
+        """Returns a storage of another ``kind`` for the same directory, ranks and format."""
+        storage = kind(self._directory, self._call, self._shards)
+        storage.destination = self.destination
+        return storage
+
     def note_writing(self) -> None:
         """Notes that a rank is still writing the most recent checkpoint."""
         self.ended = time.monotonic()
