@@ -12,10 +12,10 @@ from support.trials import KILLED, SCRIPTS, read, tree
 
 PROGRAM = SCRIPTS / "beside_the_loop.py"
 OBSTACLES = {
-    "bound_next": ("the position of take", Rung.REPLAY),
-    "bound_next_of_each_epoch": ("the position of take", Rung.ANCHOR),
-    "cycle_through_map": ("the position of sources[0]", Rung.REPLAY),
-    "slices_of_one_count": ("the position of loader.numbers", Rung.REPLAY),
+    "bound_next": ("the position of the iterator take", Rung.REPLAY),
+    "bound_next_of_each_epoch": ("the position of the iterator take", Rung.ANCHOR),
+    "cycle_through_map": ("the position of the iterator sources[0]", Rung.REPLAY),
+    "slices_of_one_count": ("the position of the iterator loader.numbers", Rung.REPLAY),
     "thread_feeds": ("the thread or process whose items", Rung.REPLAY),
     "thread_of_each_epoch_feeds": ("the thread or process whose items", Rung.ANCHOR),
     "child_feeds": ("the thread or process whose items", Rung.REPLAY),
@@ -57,3 +57,56 @@ def test_the_first_snapshot_has_had_its_census(trial, tmp_path: Path, variant: s
 def test_what_a_resume_restores_or_does_not_need_is_no_obstacle(trial, tmp_path: Path, variant: str) -> None:
     assert obstacles_at_kill(trial, tmp_path, variant, 15) == []
     assert "resumed from step" in read(tmp_path / "out")
+
+
+def test_all_kinds_at_once_cost_one_replay(trial, tmp_path: Path) -> None:
+    assert len({cause for cause, *_ in obstacles_at_kill(trial, tmp_path, "all_at_once", 15)}) == 3
+    assert read(tmp_path / "out").count("falls back") == 1
+
+
+LIGHTNING = """\
+import lightning, torch
+from parts import Noisy, build, finish
+from torch.utils.data import DataLoader
+
+class Learner(lightning.LightningModule):
+    def on_train_epoch_start(self):
+        self.unlabelled = iter(DataLoader(Noisy(40).rows, 4))
+
+    def training_step(self, batch, index):
+        return self.model(batch + next(self.unlabelled)).square().mean()
+
+    def configure_optimizers(self):
+        return optimizer
+
+learner = Learner()
+learner.model, optimizer = build()
+options = {"logger": False, "enable_checkpointing": False, "enable_progress_bar": False}
+lightning.Trainer(max_epochs=3, **options).fit(learner, DataLoader(Noisy(16), 4))
+finish(learner.model)
+"""
+TRACK = """\
+import seamark, torch
+from parts import Noisy, build, finish, update
+
+model, optimizer = build()
+batches = iter(Noisy(48).rows.split(4))
+for step in seamark.track("state", model=model, optimizer=optimizer).steps(12):
+    update(optimizer, model(next(batches)).square().mean())
+finish(model)
+"""
+
+
+@pytest.mark.parametrize(
+    ("text", "line"),
+    [(LIGHTNING, "Learner.unlabelled, so a failure would repeat the epoch"), (TRACK, "batches, so a failure would")],
+    ids=["lightning", "track"],
+)
+def test_an_iterator_beside_the_loaders_is_found(trial, tmp_path: Path, script: Path, text: str, line: str) -> None:
+    script.write_text(text)
+    plain, out, is_automatic = tmp_path / "plain", tmp_path / "out", text is LIGHTNING
+    assert trial(plain, script, resumes=False) == 0, read(plain)
+    assert trial(out, script, kill_at=15, resumes=is_automatic) == KILLED, read(out)
+    assert f"the position of the iterator {line}" in read(out)
+    assert trial(out, script, resumes=is_automatic) == 0, read(out)
+    assert read(out, "result") == read(plain, "result"), read(out)

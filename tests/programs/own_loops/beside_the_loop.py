@@ -139,6 +139,18 @@ def stream_of_each_epoch():
                 print(seen, file=log)
 
 
+def all_at_once():
+    take, batches = rows().__next__, queue.Queue(2)
+    start(produce, batches)
+    loader = DataLoader(Noisy(16), 4, shuffle=True, num_workers=1, persistent_workers=True)
+    with bz2.open("seen.bz2", "wt") as log, ThreadPoolExecutor(1) as pool:
+        for epoch in range(3):
+            for batch in loader:
+                train(batch + take() + torch.tensor(batches.get()))
+                print(seen, file=log)
+            pool.submit(save_slowly, epoch, seen)
+
+
 # --- no obstacles ------------------------------------------------------------------------------------------
 
 

@@ -19,6 +19,7 @@ from __future__ import annotations
 import contextlib
 import copy
 import functools
+import itertools
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import Any, NamedTuple
@@ -33,7 +34,7 @@ from seamark._base.user_code import is_users_function
 from seamark._state.state_dicts import unprepared
 from seamark._state.stateful import as_value
 from seamark._state.variables import first_use, kinds, leave_out
-from seamark._state.variables.baseline import LONG
+from seamark._state.variables.baseline import LONG, Path
 from seamark._state.variables.growth import GROWTH, is_never_shortened
 from seamark._torch.hooks import never_compiled
 from seamark._torch.modules import all_buffers
@@ -42,6 +43,8 @@ from seamark._worker.errors.suspects import SUSPECTS
 
 MOST_VALUES = 10_000
 """The values above which only snapshots save an attribute, as a variable. 100 scalars in a list count as one."""
+MOST_MEMBERS = 64
+"""The number of an attribute's items or attributes that the census gets."""
 SCALARS = {type(None), bool, int, float, str, bytes}
 SEQUENCES = {kind.__name__: kind for kind in (list, tuple, set, deque)}
 MAPPINGS = {kind.__name__: kind for kind in (dict, OrderedDict, Counter, defaultdict)}
@@ -117,6 +120,18 @@ class AttributeState:
             if first.is_opaque and not issubclass(type(first.thing), TRACKED) and is_taken(first.thing)
         }
         return self._handed_over
+
+    def for_census(self) -> Iterator[tuple[Path, Any]]:
+        """Yields the values that the loop has put into attributes of the script's objects, and the members of these."""
+        for path, _, value in self._attributes():
+            if type(value) in SCALARS or (path in self._first and self._first[path].thing is value):
+                continue
+            if _is_of_scripts_class(self._holders[path.rpartition(".")[0]].thing):
+                parts = kinds.container_kinds(type(value)) if kinds.kind_of(value) is kinds.Kind.OPEN else ()
+                members = (member for part in parts for member in kinds.each_member(value, part))
+                for thing in (value, *itertools.islice(members, MOST_MEMBERS)):
+                    if type(thing) not in SCALARS:
+                        yield ("objects", kinds.ATTRIBUTES, path), thing
 
     def state_dict(self) -> dict[str, Any]:
         """The attributes that have changed, by their paths."""

@@ -254,6 +254,7 @@ class TrainerAdapter:
         self.lifecycle.expect_epochs()
         self.lifecycle.loop_entered()
         state.keep_variables(Variables(baseline := _baseline_of(state, self._attributes, managed)))
+        state.census.attributes = self._attributes.for_census
         script_handlers.WATCHERS.add(baseline)
         script_handlers.WATCHERS.add(self._attributes)
         self._note_end(has_ended=False)

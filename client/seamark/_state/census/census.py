@@ -61,12 +61,14 @@ class Census:
     Attributes:
         counter: None if the script's calls of ``next()`` are not seen.
         loops: returns the running loops and the loaders whose positions are saved, besides the present epoch.
+        attributes: returns what a trainer's loop has put into attributes that are no variables, as `take` needs it.
         streams: returns the monotonic time and the step at which each open stream was opened, by its name.
     """
 
     def __init__(self) -> None:
         self.counter: Counter | None = None
         self.loops: Callable[[], Iterable[Taker]] = tuple
+        self.attributes: Callable[[], Iterable[tuple[Path, Any]]] = tuple
         self.streams: Callable[[], Mapping[str, tuple[float, int]]] = dict
         self._start: LoopStart | None = None
         self._first_seen = weakref.WeakKeyDictionary[Any, int]()
@@ -126,6 +128,7 @@ class Census:
             return
         # The last batch belongs to the next step. With several batches in a step, the true start is later.
         epoch_start = STEPS.ended - max(epoch.taken - 1, 0) if epoch else None
+        unsaved = [*unsaved, *self.attributes()]
         _suspect_inputs(unsaved)
         if not self._has_taken:
             self._has_taken = True

@@ -171,7 +171,7 @@ class OldIterators:
 
 def cause_of(name: str) -> str:
     """Returns the cause of the obstacle for an iterator that is not counted."""
-    return f"the position of {name}, whose items are not taken with next(), islice() or a for statement"
+    return f"the position of the iterator {name}"
 
 
 def is_restored_anyway(iterator: Any, path: Path) -> bool:

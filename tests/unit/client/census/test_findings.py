@@ -71,7 +71,7 @@ def test_an_iterator_is_a_finding_once_it_has_advanced_in_the_loop(kind) -> None
     loop = Loop({"source": iterator})
     assert loop.snapshot() == []
     next(iterator)
-    assert loop.snapshot() == ["the position of root['source']"]
+    assert loop.snapshot() == ["the position of the iterator root['source']"]
     assert known_obstacles()[0][1:] == (Rung.REPLAY, True)
 
 
@@ -110,7 +110,7 @@ def test_the_census_does_not_search_the_heap(monkeypatch) -> None:
     take = again_and_again([0]).__next__
     loop = Loop({"take": take})
     take()
-    assert loop.snapshot() == ["the position of root['take']"]
+    assert loop.snapshot() == ["the position of the iterator root['take']"]
 
 
 class Producer(threading.Thread):
