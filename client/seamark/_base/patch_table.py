@@ -258,8 +258,9 @@ REGISTERED = (
           "multiprocessing.pool.Pool.apply_async threading.Thread.start multiprocessing.process.BaseProcess.start "
           "subprocess.Popen.__init__ queue.Queue.put", "_state/census/handovers.py", When.SNAPSHOTS,
           "Let a snapshot wait for the work that the loop has given to threads and processes."),
-    Patch("queue.Queue.get multiprocessing.queues.{Queue,SimpleQueue}.get multiprocessing.connection.Connection.recv",
-          "_state/census/handovers.py", When.SNAPSHOTS, "Find the threads and processes that feed the loop."),
+    Patch("queue.Queue.get multiprocessing.queues.{Queue,SimpleQueue}.get multiprocessing.connection.Connection.recv "
+          "concurrent.futures.Future.result", "_state/census/handovers.py", When.SNAPSHOTS,
+          "Find the threads and processes that feed the loop."),
     Patch("torch.serialization.register_package", "_worker/activity/progress_signs.py", When.SNAPSHOTS,
           "Report calls of `torch.save` as progress."),
     Patch("torch.optim.Optimizer.{register_step_pre_hook,step}", "_torch/hooks.py", When.SNAPSHOTS,

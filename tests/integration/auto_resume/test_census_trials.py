@@ -26,6 +26,7 @@ OBSTACLES = {
 HARMLESS = [
     "dunder_next", "idle_iterators", "generator_in_a_variable", "prefetching_thread", "workers_and_bar", "monitor",
     "requests_and_answers", "pool_saves", "thread_saves", "child_saves", "queue_of_saves", "task_of_each_step",
+    "accumulated_from_a_prefetcher",
 ]  # fmt: skip
 
 

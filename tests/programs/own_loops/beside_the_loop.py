@@ -198,6 +198,28 @@ def prefetching_thread():
             train(batch)
 
 
+class Ahead:
+    """Leaves its iterator, its future and its queue in attributes after each pass."""
+
+    def __init__(self):
+        self.pool, self.batches = ThreadPoolExecutor(1), queue.Queue()
+
+    def __iter__(self):
+        self.pairs = zip(range(4), rows(), strict=False)
+        start(produce, self.batches, 0, 4)
+        for number, row in self.pairs:
+            self.coming = self.pool.submit(ROWS.__getitem__, number)
+            yield row + self.coming.result() + torch.tensor(self.batches.get())
+
+
+def accumulated_from_a_prefetcher():
+    loader = Ahead()
+    for _ in range(6):
+        for number, batch in enumerate(loader):
+            if number % 2:
+                train(batch)
+
+
 def workers_and_bar():
     from tqdm import tqdm
 

@@ -2,27 +2,16 @@
 
 from __future__ import annotations
 
-import contextlib
 import functools
-import inspect
 import threading
 import time
-import weakref
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from concurrent.futures import Future
 from typing import Any, Protocol
 
 from seamark._state.census import handovers, rule
 from seamark._state.census.handovers import HANDOVERS, Work
-from seamark._state.census.iterators import (
-    OldIterators,
-    Taker,
-    belongs_to_script,
-    cause_of,
-    is_restored_anyway,
-    iterator_in,
-    sources_of,
-)
+from seamark._state.census.iterators import NewIterators, OldIterators, Taker, sources_of
 from seamark._state.census.rule import SETUP, Finding, Intake, Unfinished
 from seamark._state.census.simulators import is_simulator, simulators_among
 from seamark._state.known_losses import note_obstacle
@@ -52,7 +41,8 @@ class LoopStart:
     def __init__(self, baseline: Baseline) -> None:
         self.baseline = baseline
         self.at = time.monotonic()
-        self.iterators = OldIterators(baseline)
+        self.old_iterators = OldIterators(baseline)
+        self.new_iterators = NewIterators(baseline)
 
 
 class Census:
@@ -71,7 +61,6 @@ class Census:
         self.attributes: Callable[[], Iterable[tuple[Path, Any]]] = tuple
         self.streams: Callable[[], Mapping[str, tuple[float, int]]] = dict
         self._start: LoopStart | None = None
-        self._first_seen = weakref.WeakKeyDictionary[Any, int]()
         self._has_taken = False
         self._put_off_at: float | None = None
         self._given_up: set[str] = set()
@@ -136,63 +125,51 @@ class Census:
             for _, iterable in self.loops():
                 others = (thing for thing in sources_of(iterable).values() if not start.baseline.node_of(thing))
                 SUSPECTS.add_simulators(simulators_among(others))
+        sources = functools.cache(functools.partial(self._sources, epoch))
+
+        def taker_of(thing: Any) -> object:
+            return next((taker for taker, ids in sources() if id(thing) in ids), None)
+
         findings = [
-            *self._iterators(start, unsaved, epoch),
-            *self._results(unsaved),
-            *_queues(start, epoch_start),
+            *start.old_iterators.uncounted(self._is_counted, taker_of),
+            *start.new_iterators.uncounted(unsaved, self._is_counted, taker_of),
+            *_results(unsaved, taker_of),
+            *_queues(start, epoch_start, taker_of),
             *self._streams(start),
         ]
         for finding in findings:
             note_obstacle(rule.obstacle_of(finding, epoch_start))
 
-    def _iterators(
-        self, start: LoopStart, unsaved: Iterable[tuple[Path, Any]], epoch: Epoch[Any] | None
-    ) -> Iterator[Finding]:
-        def is_counted(iterator: Any) -> bool:
-            return self.counter is not None and self.counter.has(iterator)
+    def _is_counted(self, iterator: Any) -> bool:
+        return self.counter is not None and self.counter.has(iterator)
 
-        @functools.cache
-        def sources() -> list[tuple[object, Collection[int]]]:
-            # A counted iterator comes first, because it may outlive the loops that borrow it.
-            takers = [*(self.counter.takers() if self.counter else ()), *self.loops()]
-            if epoch:
-                takers.append((epoch, epoch.loader))
-            return [(taker, sources_of(iterable)) for taker, iterable in takers]
-
-        def taker_of(iterator: Any) -> object:
-            return next((taker for taker, ids in sources() if id(iterator) in ids), None)
-
-        yield from start.iterators.uncounted(is_counted, taker_of)
-        for path, thing in unsaved:
-            iterator = iterator_in(thing)
-            if iterator is None or is_restored_anyway(iterator, path) or taker_of(iterator) is not None:
-                continue
-            # No snapshot has a bound method, even if it has the position of that iterator.
-            if (iterator is not thing or not is_counted(iterator)) and belongs_to_script(start.baseline, path, thing):
-                yield Finding(cause_of(shown(path)), self._since(iterator), is_certain=inspect.isgenerator(iterator))
-
-    def _results(self, unsaved: Iterable[tuple[Path, Any]]) -> Iterator[Finding]:
-        for path, thing in unsaved:
-            if type(thing) is Future and _has_result(thing):
-                yield Finding(f"the result of the pool's task in {shown(path)}", self._since(thing))
+    def _sources(self, epoch: Epoch[Any] | None) -> list[tuple[object, Collection[int]]]:
+        """Returns each taker with the ids of the objects from which it takes its items."""
+        # A counted iterator comes first, because it may outlive the loops that borrow it.
+        takers = [*(self.counter.takers() if self.counter else ()), *self.loops()]
+        if epoch:
+            takers.append((epoch, epoch.loader))
+        return [(taker, sources_of(iterable)) for taker, iterable in takers]
 
     def _streams(self, start: LoopStart) -> Iterator[Finding]:
         for name, (opened_at, step) in self.streams().items():
             yield Finding(f"the file {name}, which stays open", step if opened_at >= start.at else SETUP)
-
-    def _since(self, thing: object) -> int:
-        """Returns the step before which a census has first seen an object."""
-        with contextlib.suppress(TypeError):  # it has no weak references
-            return self._first_seen.setdefault(thing, STEPS.ended)
-        return STEPS.ended
 
 
 def _described(work: Iterable[Work]) -> list[Unfinished]:
     return [Unfinished(time.monotonic() - each.at, each.is_of_each_step) for each in work]
 
 
-def _queues(start: LoopStart, epoch_start: int | None) -> Iterator[Finding]:
+def _results(unsaved: Iterable[tuple[Path, Any]], taker_of: Callable[[Any], object]) -> Iterator[Finding]:
+    for path, thing in unsaved:
+        if type(thing) is Future and thing in HANDOVERS.unread and _has_result(thing) and taker_of(thing) is None:
+            yield Finding(f"the result of the pool's task in {shown(path)}", HANDOVERS.unread[thing])
+
+
+def _queues(start: LoopStart, epoch_start: int | None, taker_of: Callable[[Any], object]) -> Iterator[Finding]:
     for channel, taken in list(HANDOVERS.taken.items()):
+        # Until a loop has made its first update, the calls of its iterable look like those of its body.
+        taken.counts = taken.counts and taker_of(channel) is None
         node = start.baseline.node_of(channel)
         if not taken.counts or taken.at < start.at or (node and leave_out.left_out().covers_path(node.path)):
             continue

@@ -20,7 +20,7 @@ import threading
 import time
 import weakref
 from collections.abc import Callable, Hashable
-from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
+from concurrent.futures import Future, ProcessPoolExecutor, ThreadPoolExecutor
 from dataclasses import dataclass
 from types import FrameType
 from typing import Any
@@ -36,7 +36,7 @@ from seamark._state.variables.kinds import is_environment
 from seamark._worker.activity.steps import STEPS
 
 SAVING = re.compile("save|checkpoint")
-"""Matches the functions of a library that hand over a save for the script, as Lightning's and torch's do."""
+"""Matches the names of functions that save, such as those with which Lightning and torch begin a background save."""
 POLLING = frozenset({"empty", "qsize", "poll"})
 """The methods with which code takes only what has arrived. No two runs agree on that, so it has no position."""
 SENDING = frozenset({"put", "put_nowait", "send"})
@@ -67,7 +67,7 @@ class Taken:
     Attributes:
         place: the file and line of the first call.
         sends: whether that code also sends items.
-        counts: False if that code polls, or belongs to a simulator.
+        counts: False if that code polls, or belongs to a simulator or to the iterable of a loop.
         at: the monotonic time of the latest call.
     """
 
@@ -84,11 +84,14 @@ class Handovers:
 
     Attributes:
         thread: the id of the thread that trains.
+        taken: the script's calls of each queue and pipe.
+        unread: the step of each future whose result the script has not asked for, unless its task only saves.
     """
 
     def __init__(self) -> None:
         self.thread = threading.main_thread().ident
         self.taken = weakref.WeakKeyDictionary[Any, Taken]()
+        self.unread = weakref.WeakKeyDictionary[Any, int]()
         self._work: dict[object, Work] = {}
         self._steps: dict[str, tuple[int, bool]] = {}
         """For each name of work, the latest step that has handed some over, and whether the step before has too."""
@@ -128,10 +131,19 @@ class Handovers:
         while isinstance(task, functools.partial):
             task = task.func
         function = getattr(task, "__func__", task)
-        if _hands_over(caller) or is_users_function(function):
-            # The pool keeps the result alive until the task is done.
-            is_done = functools.partial(_is_freed_or, weakref.ref(result), getattr(type(result), method))
-            self.add(object(), f"the pool's task {getattr(function, '__name__', type(task).__name__)}()", is_done)
+        if not _hands_over(caller) and not is_users_function(function):
+            return
+        name = str(getattr(function, "__name__", type(task).__name__))
+        # The pool keeps the result alive until the task is done.
+        is_done = functools.partial(_is_freed_or, weakref.ref(result), getattr(type(result), method))
+        self.add(object(), f"the pool's task {name}()", is_done)
+        if threads.is_of_script(caller) and not SAVING.search(f"{name} {caller.f_code.co_name}"):
+            self.unread[result] = STEPS.ended
+
+    def note_result(self, caller: FrameType, future: Future[Any]) -> None:
+        """Notes that the result of a future has been asked for."""
+        if threads.is_of_script(caller):
+            self.unread.pop(future, None)
 
     def note_thread(self, caller: FrameType, thread: threading.Thread) -> None:
         """Notes a thread that has been started."""
@@ -184,7 +196,8 @@ class Handovers:
             return
         if (taken := self.taken.get(channel)) is None:
             names = caller.f_code.co_names
-            counts = POLLING.isdisjoint(names) and not is_environment(type(caller.f_locals.get("self")))
+            owner = caller.f_locals.get("self") if "self" in caller.f_code.co_varnames else None
+            counts = POLLING.isdisjoint(names) and not is_environment(type(owner))
             taken = self.taken[channel] = Taken(_place(caller), not SENDING.isdisjoint(names), counts, STEPS.ended)
         taken.last_step = STEPS.ended
         taken.at = time.monotonic()
@@ -200,6 +213,7 @@ def install() -> None:
     _patch_pool(ThreadPoolExecutor, "submit", "done")
     _patch_pool(ProcessPoolExecutor, "submit", "done")
     _patch_pool(multiprocessing.pool.Pool, "apply_async", "ready")
+    _patch_method(Future, "result", HANDOVERS.note_result)
     _patch_method(threading.Thread, "start", HANDOVERS.note_thread)
     _patch_method(multiprocessing.process.BaseProcess, "start", HANDOVERS.note_process)
     _patch_method(subprocess.Popen, "__init__", HANDOVERS.note_program)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
 import gc
 import inspect
@@ -22,6 +23,7 @@ from seamark._state.variables.baseline import Baseline, Node, Path, shown
 from seamark._state.variables.kinds import SCALARS, Kind
 from seamark._state.variables.losses import is_scripts_own
 from seamark._torch.data_loader import watcher_of
+from seamark._worker.activity.steps import STEPS
 from seamark._worker.errors.suspects import SUSPECTS
 
 Taker = tuple[object, Any]
@@ -75,7 +77,7 @@ def _parts_of(iterator: Any) -> Iterator[tuple[Any, list[Any]]]:
         parts += inner[: MOST_PARTS - len(parts)]
 
 
-def belongs_to_script(baseline: Baseline, path: Path, thing: Any) -> bool:
+def _belongs_to_script(baseline: Baseline, path: Path, thing: Any) -> bool:
     """Whether the iterator ``thing``, which is at ``path`` or below, is the script's and not a library's counter."""
     for part, _ in _parts_of(iterator_in(thing)):
         if watcher_of(part) or (type(part) is types.GeneratorType and is_training_file(part.gi_code.co_filename)):
@@ -147,7 +149,7 @@ class OldIterators:
         """Yields each iterator that has advanced, unless it is ``counted`` or has had only its present taker."""
         for node, first in list(self._first.items()):
             iterator = iterator_in(node.get())
-            if iterator is None or is_restored_anyway(iterator, node.path) or counted(iterator):
+            if iterator is None or _is_restored_anyway(iterator, node.path) or counted(iterator):
                 continue
             if not inspect.isgenerator(iterator):
                 # Its progress may be hidden.
@@ -158,9 +160,9 @@ class OldIterators:
             # The position of a later taker begins in the middle of the iterator.
             if taker is not None and self._first_takers.setdefault(node, weakref.ref(taker))() is taker:
                 continue
-            if self._is_held(node) and belongs_to_script(self._baseline, node.path, node.get()):
+            if self._is_held(node) and _belongs_to_script(self._baseline, node.path, node.get()):
                 del self._first[node]
-                yield Finding(cause_of(shown(node.path)), SETUP, is_certain=True)
+                yield Finding(_cause_of(shown(node.path)), SETUP, is_certain=True)
 
     def _is_held(self, node: Node) -> bool:
         """Whether the script may still use an object. The baseline keeps some alive that it has replaced."""
@@ -169,12 +171,46 @@ class OldIterators:
         return self._is_held(node.parent) and _is_at(self._baseline, node.path, node.get())
 
 
-def cause_of(name: str) -> str:
+class NewIterators:
+    """The iterators without a position that the loop has made."""
+
+    def __init__(self, baseline: Baseline) -> None:
+        self._baseline = baseline
+        self._seen = weakref.WeakKeyDictionary[Any, tuple[int, list[object]]]()
+        """The step and the progress at which a census has first seen an iterator, by one of its parts."""
+
+    def uncounted(
+        self, things: Iterable[tuple[Path, Any]], counted: Callable[[Any], bool], taker_of: Callable[[Any], object]
+    ) -> Iterator[Finding]:
+        """Yields the iterators among ``things`` that are in use, unless they are ``counted`` or have a taker."""
+        for path, thing in things:
+            iterator = iterator_in(thing)
+            if iterator is None or _is_restored_anyway(iterator, path) or taker_of(iterator) is not None:
+                continue
+            # No snapshot has a bound method, even if it has the position of that iterator.
+            if (iterator is thing and counted(iterator)) or not _belongs_to_script(self._baseline, path, thing):
+                continue
+            since, has_advanced = self._history(iterator)
+            # A variable is saved only if the script reads it again, but an attribute may be left from an evaluation.
+            if has_advanced or (path[0] != "objects" and len(path) == 3 and _is_at(self._baseline, path, thing)):
+                yield Finding(_cause_of(shown(path)), since, is_certain=has_advanced)
+
+    def _history(self, iterator: Any) -> tuple[int, bool]:
+        """Returns the step before which a census has first seen an iterator, and whether it has advanced since."""
+        progress = progress_of(iterator)
+        for part, _ in _parts_of(iterator):
+            with contextlib.suppress(TypeError):  # it has no weak references
+                since, first = self._seen.setdefault(part, (STEPS.ended, progress))
+                return since, progress != first
+        return STEPS.ended, False
+
+
+def _cause_of(name: str) -> str:
     """Returns the cause of the obstacle for an iterator that is not counted."""
     return f"the position of the iterator {name}"
 
 
-def is_restored_anyway(iterator: Any, path: Path) -> bool:
+def _is_restored_anyway(iterator: Any, path: Path) -> bool:
     """Whether an iterator has no position, or one that another part of a snapshot has, or that the user leaves out."""
     if inspect.isgenerator(iterator) and not iterator.gi_suspended:
         return True
