@@ -219,7 +219,7 @@ class _EncodedLines:
         name = codecs.lookup(file.encoding).name
         is_big_endian = name.endswith("-be") or head.startswith((codecs.BOM_UTF16_BE, codecs.BOM_UTF32_BE))
         width = {"utf-16": 2, "utf-32": 4}.get(name[:6], 1)
-        self._unit = np.dtype(f"{'>' if is_big_endian else '<'}u{width}")
+        self._unit: np.dtype[Any] = np.dtype(f"{'>' if is_big_endian else '<'}u{width}")
 
     def position_at(self, offset: int) -> int:
         """Returns the argument of ``seek`` for the start of a line. Its upper bits have the state of the decoder."""

@@ -224,8 +224,8 @@ class Packer:
             self._writer.nodes[number] = "ragged", name, self.column(lengths), keys, self.column(values)
         else:
             columns = [self.column(values[index :: lengths[0]]) for index in range(lengths[0])]
-            keys = None if part == SEQUENCE else list(form)
-            self._writer.nodes[number] = "fields", name, len(things), part, keys, columns
+            names = None if part == SEQUENCE else list(form)
+            self._writer.nodes[number] = "fields", name, len(things), part, names, columns
         if is_immutable:
             self._unfinished.pop()
             self._place(things, number)

@@ -60,7 +60,7 @@ class Unpacker:
             return self._pack(packs[0][1], presents)
         picks = self._reader.data(saved_picks)
         ranks, indices = np.divmod(picks, STRIDE)
-        counts = np.zeros(len(packs), np.int64)
+        counts: np.ndarray[Any, Any] = np.zeros(len(packs), np.int64)
         np.maximum.at(counts, ranks, indices + 1)
 
         @functools.cache
@@ -72,7 +72,7 @@ class Unpacker:
             return MISSING if position is None else presents(position)
 
         found: list[Any] = []
-        starts = np.zeros(len(packs), np.int64)
+        starts: np.ndarray[Any, Any] = np.zeros(len(packs), np.int64)
         for rank, (_, number) in enumerate(packs):
             starts[rank] = len(found)
             node = self._nodes[number]

@@ -171,7 +171,8 @@ class LongWatch:
             self._sorted_ids = np.unique(np.fromiter(map(id, self.first), np.int64), return_index=True)
         known, indices = self._sorted_ids
         places = np.searchsorted(known, ids).clip(max=len(known) - 1)
-        return np.where(known[places] == ids, indices[places], -1)
+        found: np.ndarray[Any, Any] = np.where(known[places] == ids, indices[places], -1)
+        return found
 
     def order(self) -> torch.Tensor | None:
         """Returns each item's original index if the container is a list that was only shuffled, and otherwise None."""

@@ -15,7 +15,7 @@ import pytest
 import torch
 
 from seamark._state.known_losses import known_losses, known_obstacles
-from seamark._state.schema import metadata
+from seamark._state.schema import entries, metadata
 from seamark._state.variables import baseline, digests, watches, writer
 from seamark._worker.errors.suspects import SUSPECTS
 from support.variables import fresh_process, load, stored, through_a_fault, variables_of
@@ -293,6 +293,14 @@ def test_a_buffer_without_memory_for_its_copy_is_a_known_loss(monkeypatch) -> No
     assert (root["memory"], root["state"].shape) == ([], (2, 3))
     assert known_losses() == ("root['memory']",)
     assert [obstacle.cause for obstacle in known_obstacles()] == ["the large data in root['memory']"]
+
+
+def test_a_long_list_that_is_stored_without_a_column_is_restored() -> None:
+    path = ("objects", ".", "root")
+    saved = {"changes": [(path, "#", None, [0.5] * COUNT, None)], "data": [], "nodes": [], "tensors": {}}
+    losses: list[float] = []
+    assert load(losses, entries(variables=saved)).not_restored(entries(variables=saved)) == []
+    assert losses == [0.5] * COUNT
 
 
 def test_the_start_of_an_epoch_takes_a_large_value_from_a_snapshot() -> None:
