@@ -21,6 +21,8 @@ WAYS = {
     "two_at_once": ["plain", "workers", "stream"],
     "prefetched": LOADERS,
     "prefetched_early": LOADERS,
+    "prefetched_wrapper": ["plain", "workers"],
+    "one_ahead_by_hand": ["plain", "workers"],
     "prefetched_far": ["plain", "workers"],
     "numbered": LOADERS,
     "kept_generators": LOADERS,

@@ -138,6 +138,16 @@ def prefetched():
             batch = prefetcher.take()
 
 
+def one_ahead_by_hand():
+    loader = new_loader()
+    for _ in range(3):
+        batches = iter(loader)
+        batch, coming = next(batches), next(batches)
+        while batch is not None:
+            train(batch)
+            batch, coming = coming, next(batches, None)
+
+
 def prefetched_early():
     loader = new_loader()
     prefetcher = Prefetcher(loader)
@@ -155,6 +165,26 @@ class FarAhead(Prefetcher):
     def take(self):
         self.coming.append(next(self.batches, None))
         return self.coming.pop(0)
+
+
+class Doubled:
+    """Wraps a loader, as Accelerate does. Its iterator is a generator, which has no position of its own."""
+
+    def __init__(self, loader):
+        self.loader = loader
+
+    def __iter__(self):
+        return (2 * batch for batch in self.loader)
+
+
+def prefetched_wrapper():
+    loader = Doubled(new_loader())
+    prefetcher = Prefetcher(loader)
+    for _ in range(30):
+        if (batch := prefetcher.take()) is None:
+            prefetcher = Prefetcher(loader)
+            batch = prefetcher.take()
+        train(batch)
 
 
 def prefetched_far():

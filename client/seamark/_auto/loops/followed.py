@@ -44,6 +44,9 @@ class _Items(Epoch[Any]):
     def _stateful_loader(self) -> object:
         return cast(FollowedIterator, self._loader).source
 
+    def _repeat_counters(self) -> None:
+        """Does nothing: the loader is a `FollowedIterator`, whose attributes describe only this process."""
+
     def is_at(self, position: Position) -> bool:
         """Whether the last item is that of ``position``, as far as their numbers and digests show."""
         digest = position.digests.get(position.taken)

@@ -108,8 +108,9 @@ class _Rewriter(ast.NodeTransformer):
         return self._visit_scope(node, is_class=False)
 
     def _visit_constructor(self, node: ast.FunctionDef) -> ast.AST:
-        """Leaves the loops as they are, and hooks the calls of ``next``, with which a prefetcher loads ahead."""
-        for call in [each for each in ast.walk(node) if isinstance(each, ast.Call) and _is_kept_next(each)]:
+        """Leaves the loops as they are, and hooks ``iter`` and ``next``, with which a prefetcher loads ahead."""
+        calls = [each for each in ast.walk(node) if isinstance(each, ast.Call)]
+        for call in [each for each in calls if _is_kept_next(each) or _is_iter_of_variable(each)]:
             call.func, call.args = _at(_hook("call"), call), [call.func, *call.args]
             self.has_changed = True
         return node
@@ -228,6 +229,11 @@ def _lent(iterable: ast.expr, site: str) -> ast.expr:
     lent = ast.Call(_hook("lend"), [copy.deepcopy(iterable), ast.Constant(site)], [])
     choice: ast.expr = _at(ast.IfExp(ast.Call(_hook("is_compiling"), [], []), iterable, lent), iterable)
     return choice
+
+
+def _is_iter_of_variable(call: ast.Call) -> bool:
+    is_iter = getattr(call.func, "id", "") == "iter" and not call.keywords
+    return is_iter and len(call.args) == 1 and isinstance(call.args[0], _VARIABLES)
 
 
 def _has_zip(iterable: ast.expr) -> bool:

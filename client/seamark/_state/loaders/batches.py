@@ -509,10 +509,7 @@ class Batches[Batch]:
         """Makes the iterator of the epoch."""
         epoch = self._position.epoch
         self._set_epoch(epoch)
-        if self._position.counters is None:
-            self._position = self._position._replace(counters=counters_of(self._loader))
-        elif not self._position.taken:
-            put_back_counters(self._loader, self._position.counters)
+        self._repeat_counters()
         if self._seed is None:
             self._repeat_shuffle()
         elif self._generator is not None:
@@ -528,6 +525,13 @@ class Batches[Batch]:
             with suppress(Exception):  # some loaders have no state before their first batch
                 self._position = self._position._replace(states={0: self._state()})
         return self._batches
+
+    def _repeat_counters(self) -> None:
+        """Records the loader's counters at the start of an epoch, or restores them if the epoch is being replayed."""
+        if self._position.counters is None:
+            self._position = self._position._replace(counters=counters_of(self._loader))
+        elif not self._position.taken:
+            put_back_counters(self._loader, self._position.counters)
 
     def _repeat_shuffle(self) -> None:
         """Records the RNG state at the start of an epoch, or restores it if the epoch is being replayed."""
