@@ -39,3 +39,9 @@ def test_only_the_first_restart_of_a_script_without_the_wrapper_gives_a_warning(
 def test_a_failure_in_the_setup_of_a_run_that_was_protected_gives_no_warning() -> None:
     warning = RestartWarning(was_protected=lambda: True)
     assert [warning.take(status) for status in (PLAIN, FAILED, AGAIN)] == ["", "", ""]
+
+
+def test_a_job_whose_workers_guard_their_outputs_gets_no_warning() -> None:
+    warning = RestartWarning()
+    warning.call_off()
+    assert [warning.take(status) for status in (PLAIN, FAILED, AGAIN)] == ["", "", ""]

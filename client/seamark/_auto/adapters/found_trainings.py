@@ -47,7 +47,7 @@ def leave_alone(reason: str, *, is_trainer: bool = True) -> None:
 def tell_of_updates(place: str, why: str) -> None:
     """Warns about weight updates that happen outside any instrumented loop."""
     note_found(is_trainer=False)
-    tell_unprotected(f"--auto-resume has found no training loop around {place}, so a failure repeats its steps. {why}")
+    tell_unprotected(f"--auto-resume has found no training loop around {place}, so it gets no snapshots. {why}")
     run = current_run()
     if run and not run.trainings:
         run.leave_unprotected()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 
 from seamark._auto.record.events import Event, Marked, Note, RunRecord, Wrote, only
+from seamark._auto.record.input_files import size_of
 from seamark._base.environment import RESTARTS_ASKED
 from seamark._worker.restart_guard import RestartGuard, refusal_to_restart
 
@@ -32,7 +33,8 @@ class UnprotectedRestart(RestartGuard):
         inputs = {each.path for each in only(Marked, earlier) if each.mark == "input"}
         files = (each for each in only(Wrote, earlier) if each.kind not in ("directory", "link"))
         writes = [each for each in files if each.path not in inputs or each.kind == "checkpoint"]
-        outputs = [*filter(os.path.isfile, {record.absolute(each.path) for each in writes})]
+        # An empty file has nothing to lose, and may be the script's marker of its failure.
+        outputs = [*filter(size_of, {record.absolute(each.path) for each in writes})]
         if outputs and all(each.kind == "text" for each in writes):
             raise refusal_to_restart(outputs)
         if not record.rank:

@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from rich.console import Console
 from rich.text import Text
 
+from seamark._base.environment import AUTO_RESUME, RESTARTS_ASKED
 from seamark._base.job_settings import SAVE_TIMEOUT
 from seamark._base.shell import seamark_command
 from seamark._base.shortening import listed, without_whole_list
@@ -180,6 +181,8 @@ class Follower:
         """
         self._command = Command(sys.argv, len(spec.argv) - (spec.argv[0] == PROGRAM))
         self._has_checkpoint_dir = bool(spec.checkpoint_dir)
+        if AUTO_RESUME in spec.env and RESTARTS_ASKED not in spec.env:
+            self._restart_warning.call_off()
         self._signals.save_timeout = SAVE_TIMEOUT.read_or_default(spec.env)
         self._continue_hint = f"the same command{continue_options and ' with '}{continue_options}"
         return self._to_the_end(lambda: self._submit(spec, resume, copies, host), f", logs in {spec.log_dir}")

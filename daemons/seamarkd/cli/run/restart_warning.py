@@ -26,6 +26,10 @@ class RestartWarning:
         self._was_protected = was_protected
         self._needed: bool | None = None
 
+    def call_off(self) -> None:
+        """Gives no warning, because the workers themselves refuse a restart into their outputs."""
+        self._needed = False
+
     def take(self, status: JobStatus) -> str:
         """Returns the restart warning if ``status`` makes it due, and otherwise an empty string."""
         # A failure counts as soon as the restart is decided, while the old processes are still being stopped.
