@@ -156,6 +156,22 @@ def _no_memory_is_left() -> Iterator[None]:
         user_stops._memory = None
 
 
+@pytest.fixture(autouse=True)
+def _no_fall_ends_pytest() -> Iterator[None]:
+    """A resume that turns out to differ while its loop is closed ends the process."""
+    codes: list[int] = []
+
+    def exit_later(code: int) -> None:
+        codes.append(code)
+        raise SystemExit(code)
+
+    with pytest.MonkeyPatch.context() as patches:
+        if ending := sys.modules.get("seamark._engine.fall_back.ending"):
+            patches.setattr(ending, "_exit", exit_later)
+        yield
+    assert not codes, "a resume has differed: set SEAMARK_ACCEPT_DIFFERENCE=1 if the test wants that"
+
+
 @pytest.fixture
 def memory(monkeypatch: pytest.MonkeyPatch) -> Iterator[HostMemory]:
     """The job's memory on this host, as a keeper gives it to a worker."""

@@ -46,6 +46,11 @@ class Obstacle(NamedTuple):
     rung: Rung
     is_certain: bool
 
+    @property
+    def severity(self) -> tuple[Rung, bool]:
+        """A key that orders obstacles by what a failure would cost."""
+        return self.rung if self.is_certain else min(self.rung, Rung.REPLAY), self.is_certain
+
 
 class Facts(NamedTuple):
     """All that decides how a run with a saved state continues.

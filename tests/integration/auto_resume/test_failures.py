@@ -38,5 +38,5 @@ def test_a_run_with_hidden_state_is_replayed(tmp_path: Path, adapter: Adapter, m
     assert re.search(r"falls back to a replay from step 0, because the resumed run differs", terminal), terminal
     assert "warning" not in terminal
     command = adapter.reference or adapter.command
-    plain = train_plainly(tmp_path / "plain", command, ranks=adapter.ranks, timeout=TIMEOUT)
+    plain = train_plainly(tmp_path / "plain", command, ranks=adapter.ranks)
     assert results(tmp_path / "out") == results(plain)

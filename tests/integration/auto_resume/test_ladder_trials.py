@@ -123,6 +123,16 @@ def test_an_obstacle_chooses_the_first_rung_of_a_later_job(trial, out, script, r
     check_like_plain_python(trial, out, script)
 
 
+def test_the_cost_of_obstacles_is_told_again_only_if_it_grows(trial, out, script):
+    first = [obstacle(rung, is_certain=False) for rung in (Rung.ANCHOR, Rung.REPLAY)]
+    alike = first[1].replace("the generator in C", "a thread")
+    worse = obstacle(Rung.REPLAY, is_certain=True)
+    write(script, step=f"{'; '.join(first)}; epoch >= 1 and {alike}; epoch == 3 and {worse}")
+    assert [trial(out, script, kill_at=AFTER_STEP_15), trial(out, script)] == [KILLED, 0], read(out)
+    costs = [line.partition(",")[0] for line in read(out).splitlines() if ", so a failure" in line]
+    assert costs == ["snapshots may lack the generator in C", "snapshots lack the generator in C"]
+
+
 def test_a_suspicion_alone_stops_nothing(trial, out, script):
     write(script, NO_REPLAY, step=f"libc.srand48(1); {obstacle(Rung.REPLAY, is_certain=False)}")
     assert [trial(out, script, kill_at=AFTER_STEP_15), trial(out, script)] == [KILLED, 0], read(out)

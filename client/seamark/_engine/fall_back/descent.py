@@ -28,7 +28,7 @@ from seamark._base.ladder import (
 )
 from seamark._base.shown_paths import shown_path
 from seamark._engine.fall_back import ending
-from seamark._engine.fall_back.history import Entry, Failed, History, Replayed
+from seamark._engine.fall_back.history import Entry, Failed, History, Replayed, Told
 from seamark._engine.fall_back.history import Found as FoundObstacle
 from seamark._engine.pacing import NEVER, Failures
 from seamark._engine.snapshots import Snapshots
@@ -41,6 +41,7 @@ from seamark._state.schema import Metadata, metadata
 from seamark._state.step_size import StepMeter, StepSize
 from seamark._storage.interface import Found, Template
 from seamark._torch.group import barrier, gather, own_rank, world_size
+from seamark._worker.activity.steps import STEPS
 from seamark._worker.connection.notices import report_verdict, some, tell_user
 
 BEHIND, UNJUDGED = "the run is behind its newest state", "the verdict is not known yet"
@@ -82,7 +83,7 @@ class ScriptSide:
         """Has later attempts show the script its own checkpoints, and restore nothing."""
 
 
-class _Told(NamedTuple):
+class _Knowledge(NamedTuple):
     """What a rank contributes to the choice of a rung."""
 
     entries: set[Entry]
@@ -140,8 +141,9 @@ class Descent:
         self._is_on = newest is not None and not (is_asked_for or has_other_size or _has_ended(saved))
         self._anchor_step = self.newest_step if saved.get("begins_epoch") else None
         self._began = time.monotonic()
+        self._has_new_obstacles = False
 
-    def _exchange(self, seconds: float, saved_at: float, *, has_state: bool) -> list[_Told]:
+    def _exchange(self, seconds: float, saved_at: float, *, has_state: bool) -> list[_Knowledge]:
         history = self._history
         history.read_memory()
         if has_state and own_rank() == 0:
@@ -150,8 +152,8 @@ class Descent:
         script = self._script
         own_checkpoint = script.own_checkpoint if has_state else ""
         edits = script.edits_since(saved_at) if has_state and own_rank() == 0 else []
-        own = _Told(history.entries, announced, own_checkpoint, script.has_loaded_later_files, edits, seconds)
-        told: list[_Told] = gather(own)
+        own = _Knowledge(history.entries, announced, own_checkpoint, script.has_loaded_later_files, edits, seconds)
+        told: list[_Knowledge] = gather(own)
         history.entries = set().union(*(each.entries for each in told))
         if announced:
             self._announce(b"")
@@ -247,18 +249,26 @@ class Descent:
     # --- in the training loop ------------------------------------------------------------------------------
 
     def _listen(self) -> None:
-        """Has each obstacle of this process stored with the run, and its cost told, until the loop ends."""
+        """Has each obstacle of this process stored with the run at once, until the loop ends."""
         listen_to_obstacles(self._note_obstacle)
 
     def _note_obstacle(self, obstacle: Obstacle) -> None:
         history = self._history
         # The name of a file may have bytes that JSON can't carry.
         obstacle = obstacle._replace(cause=obstacle.cause.encode(errors="backslashreplace").decode())
+        history.add(FoundObstacle(history.run, obstacle))
+        self._has_new_obstacles = True
+        STEPS.wake()
+
+    def _tell_cost(self) -> None:
+        """Names the worst obstacle, if a failure would cost more than the user has been told."""
+        history = self._history
+        self._has_new_obstacles = False
         history.read_memory()
-        if obstacle not in history.obstacles:
-            history.add(FoundObstacle(history.run, obstacle))
-            if not ACCEPT_DIFFERENCE.read():
-                tell_user(cost_of(obstacle, time.monotonic() - self._began))
+        worst = max(history.obstacles, key=lambda each: each.severity)
+        if not history.has_told(worst) and not ACCEPT_DIFFERENCE.read():
+            history.add(Told(history.run, worst.severity))
+            tell_user(cost_of(worst, time.monotonic() - self._began))
 
     @property
     def is_provisional(self) -> bool:
@@ -271,8 +281,13 @@ class Descent:
         return BEHIND in self._snapshots.holds
 
     def before_step(self, step: int) -> int:
-        """Allows snapshots again once they are newer than all states. Returns the next step that needs this call."""
+        """Tells what new obstacles cost, and allows snapshots again once they are newer than all states.
+
+        Returns the next step that needs this call.
+        """
         self._listen()
+        if self._has_new_obstacles:
+            self._tell_cost()
         if self.is_behind and step > self.newest_step:
             # The thread of the votes reads the holds.
             self._snapshots.last_vote()

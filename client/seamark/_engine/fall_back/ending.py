@@ -35,7 +35,7 @@ def restart(fall: ResumeVerdict, *, reports: bool, can_raise: bool) -> NoReturn:
     code = EXIT_CODE if has_sigterm() else RESTART_ALL_EXIT_CODE
     if can_raise and _wants_exception():
         raise SystemExit(code)
-    os._exit(code)
+    _exit(code)
 
 
 def stop(abort: RestartAbort, *, can_raise: bool) -> NoReturn:
@@ -44,7 +44,11 @@ def stop(abort: RestartAbort, *, can_raise: bool) -> NoReturn:
     if can_raise and _wants_exception():
         raise abort
     abort_job(abort)
-    os._exit(ABORT_EXIT_CODE)
+    _exit(ABORT_EXIT_CODE)
+
+
+def _exit(code: int) -> NoReturn:
+    os._exit(code)
 
 
 def _has_daemons() -> bool:

@@ -42,6 +42,12 @@ class Found(Entry, frozen=True):
     obstacle: Obstacle
 
 
+class Told(Entry, frozen=True):
+    """Records that the terminal has said what an obstacle of this severity would cost."""
+
+    severity: tuple[Rung, bool]
+
+
 class Replayed(Entry, frozen=True):
     """Records that the ``attempt`` has begun to repeat ``seconds`` of training."""
 
@@ -49,7 +55,7 @@ class Replayed(Entry, frozen=True):
     seconds: float
 
 
-_DECODER = msgspec.json.Decoder(Failed | Found | Replayed)
+_DECODER = msgspec.json.Decoder(Failed | Found | Told | Replayed)
 
 
 class History:
@@ -117,6 +123,10 @@ class History:
     def obstacles(self) -> list[Obstacle]:
         """The run's obstacles, in an order that is the same on all ranks."""
         return sorted(entry.obstacle for entry in self.entries if isinstance(entry, Found))
+
+    def has_told(self, obstacle: Obstacle) -> bool:
+        """Returns whether the terminal has named a cost that is at least that of ``obstacle``."""
+        return any(isinstance(entry, Told) and entry.severity >= obstacle.severity for entry in self.entries)
 
     @property
     def replayed_seconds(self) -> float:

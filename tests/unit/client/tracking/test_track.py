@@ -417,7 +417,9 @@ def test_gradients_that_the_script_deletes_take_no_memory(memory) -> None:
     assert described[3].entries[" gradients"].contents == []
 
 
-def test_a_count_by_enumerate_is_named(memory, caplog) -> None:
+def test_a_count_by_enumerate_is_named(memory, caplog, monkeypatch) -> None:
+    monkeypatch.setenv("SEAMARK_ACCEPT_DIFFERENCE", "1")
+
     def script(state, made, fault):
         for number, inputs in enumerate(state.epoch(DataLoader(Samples(), 4))):
             backward(made, inputs * number), fault(), update(made)
