@@ -35,11 +35,22 @@ def obstacles_of(recipe: Recipe) -> list[str]:
     is_kept = recipe["source"].endswith("generator") or recipe["iterator"] == "kept"
     if recipe["prefetch"] != "no" and is_kept:
         found.append(_ITERATORS)
+    if recipe["data_state"] in ("relabelled", "resampled") and _has_lasting_workers(recipe):
+        # Such workers have a copy of the dataset from before its latest change.
+        found.append(r"loader|worker")
+    if recipe["change"] == "code" and recipe["place"] == "package":
+        # The edit of an installed package shows only in the repeated steps.
+        found.append(r"differs")
     if writers_in(recipe):
         found.append(r"thread|file|stream")
     if recipe["checkpoints"] == "resumed" and machines.vanishes(recipe):
         found.append(r"checkpoint")
     return found
+
+
+def _has_lasting_workers(recipe: Recipe) -> bool:
+    keeps_iterator = recipe["loop"] == "next" or recipe["iterator"] != "no"
+    return recipe["workers"] == "persistent" or (recipe["workers"] == "yes" and keeps_iterator)
 
 
 def falls_in(text: str) -> list[Fall]:

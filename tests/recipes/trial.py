@@ -33,7 +33,8 @@ OF_WRITERS = r"\b(kept|reopened|rewritten|mapped|rows|history|rotating|boards|sa
 OF_CHANGES = r"edited|changed"
 PROGRESS = re.compile(
     r"auto-resume is attached|the training continues from step \d+, which is saved in \S+( to start again, .*)?$"
-    r"|step \d+: (restored|the state is saved)|shares GPU|the run keeps its output|the script is started again"
+    r"|step \d+: (restored|the state is saved|the state from before the resume is kept)"
+    r"|shares GPU|the run keeps its output|the script is started again"
     r"|step \d+ is not saved: its write has not ended|the run falls back|the script has to start again"
 )
 """The notes that only say what Seamark does. A script is started again after a failure in the set-up, and a write
