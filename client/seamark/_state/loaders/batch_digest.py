@@ -105,8 +105,12 @@ def _pieces(value: Any, room: int, reads_gpus: bool) -> Iterator[bytes]:
 
 def _some_contents(value: Any, room: int) -> Sequence[Any]:
     contents = _contents(value)
+    # A dataset may be a subclass of list, whose own methods load samples.
+    plain: Any = tuple if isinstance(contents, tuple) else list
     # Few enough that each has room for contents of its own.
-    return contents[:: len(contents) // max(room // 8, 8) + 1]
+    step = plain.__len__(contents) // max(room // 8, 8) + 1
+    some: Sequence[Any] = plain.__getitem__(contents, slice(None, None, step))
+    return some
 
 
 def _contents(value: Any) -> Sequence[Any]:
