@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
+import gc
 import itertools
 import time
 from collections.abc import Sequence
+from types import FunctionType
 from typing import Any
 
 import numpy as np
 import torch
 from torch.utils.data import Dataset
 
-from seamark._base.user_code import is_users_class
+from seamark._base.user_code import is_users_class, is_users_function
 from seamark._state.loaders.counters import MOST_OBJECTS
 from seamark._state.variables.kinds import CONTAINERS, SCALARS, attributes_of
 from seamark._torch.tensors import version_of
@@ -52,9 +54,10 @@ class Drift:
 
 
 def signature_of(parts: Sequence[object]) -> list[Any]:
-    """Returns a sample of ``parts`` and of the datasets, containers and user objects in them. Valid in one process.
+    """Returns a sample of ``parts`` and of the datasets, containers and user objects that they or their code use.
 
-    A library's other objects are left out, because transforms and tokenizers keep notes that no later sample uses.
+    It is valid in one process. A library's other objects are left out, because transforms and tokenizers keep notes
+    that no later sample uses.
     """
     found = list(parts)
     seen = set(map(id, found))
@@ -62,8 +65,11 @@ def signature_of(parts: Sequence[object]) -> list[Any]:
     for thing in found:
         size, members = _sample_of(thing)
         signature.append((size, list(map(_sign_of, members))))
-        for member in members:
-            if id(member) not in seen and len(found) < MOST_OBJECTS and _is_followed(type(member)):
+        is_long = size > SAMPLED and issubclass(type(thing), CONTAINERS)
+        # The other items of a long container are samples.
+        inner = [member for member in members if not is_long or issubclass(type(member), Dataset)]
+        for member in (*inner, *type(thing).__mro__):
+            if id(member) not in seen and len(found) < MOST_OBJECTS and _is_followed(member):
                 seen.add(id(member))
                 found.append(member)
     return signature
@@ -71,6 +77,12 @@ def signature_of(parts: Sequence[object]) -> list[Any]:
 
 def _sample_of(thing: Any) -> tuple[int, list[Any]]:
     """Returns the number of the items or attributes of ``thing``, and some of the items, or all attributes."""
+    if type(thing) is FunctionType:
+        used = [thing.__globals__[name] for name in thing.__code__.co_names if name in thing.__globals__]
+        return 0, [*used, *gc.get_referents(*thing.__closure__ or ())]
+    if issubclass(type(thing), type):
+        # Python adds caches to a class at its first use.
+        return 0, [value for name, value in vars(thing).items() if type(value) is FunctionType or name[:2] != "__"]
     kind = next((kind for kind in CONTAINERS if issubclass(type(thing), kind)), None)
     attributes = list(attributes_of(thing).values())
     if kind is None:
@@ -93,5 +105,8 @@ def _sign_of(value: Any) -> object:
     return id(value)
 
 
-def _is_followed(kind: type) -> bool:
-    return issubclass(kind, (*CONTAINERS, Dataset)) or is_users_class(kind)
+def _is_followed(thing: Any) -> bool:
+    kind = type(thing)
+    if issubclass(kind, type):
+        return is_users_class(thing)
+    return issubclass(kind, (*CONTAINERS, Dataset)) or is_users_function(thing) or is_users_class(kind)

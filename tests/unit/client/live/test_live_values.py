@@ -107,7 +107,7 @@ def test_without_a_seed_a_loader_shuffles_as_in_the_plain_script(call, caplog, h
         function(fault_at)
     seen, plain = function(-1), loader()
     assert seen == [(batch + torch.rand(())).tolist() for _ in range(3) for batch in plain]
-    assert "other batches" not in caplog.text
+    assert "has lost" not in caplog.text
 
 
 def test_a_value_cannot_be_rebound_or_use_a_reserved_name(call) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import random
 from collections import deque
+from typing import ClassVar
 
 import numpy as np
 import pytest
@@ -110,7 +111,12 @@ def test_changes_that_would_fill_the_memory_are_suspected_and_not_saved(monkeypa
     assert SUSPECTS.possible == ("the workers that load Remembering",)
 
 
+NOTES: list[int] = []
+
+
 class Holder:
+    shared: ClassVar[list[int]] = []
+
     def __init__(self) -> None:
         self.count = 0
         self.file = None
@@ -121,6 +127,9 @@ class Holder:
         self.tensor = torch.zeros(4)
         self.generator = random.Random(0)
 
+    def note_globally(self) -> None:
+        NOTES.append(0)
+
 
 DRIFTS = {
     "a counter": (lambda data, n: setattr(data, "count", n), True),
@@ -129,6 +138,8 @@ DRIFTS = {
     "a shuffled list": (lambda data, _: data.generator.shuffle(data.order), True),
     "a shuffled array": (lambda data, n: np.random.default_rng(n).shuffle(data.array), True),
     "a tensor": (lambda data, _: data.tensor.add_(1), True),
+    "a global variable": (lambda data, _: data.note_globally(), True),
+    "an attribute of the class": (lambda data, _: data.shared.append(0), True),
     "a file that is opened once": (lambda data, _: setattr(data, "file", data.file or object()), False),
     "an RNG, which each batch reports": (lambda data, _: data.generator.random(), False),
 }
