@@ -123,6 +123,13 @@ PERMANENT = (
           "_auto/hooks/loggers.py", When.AUTO, "Warn a script that reads only one of the run's event files."),
     Patch("optuna.trial.Trial.__init__", "_auto/hooks/loggers.py", When.AUTO,
           "Add the trial's parameters to the run's fingerprint."),
+    Patch("concurrent.futures.{thread.ThreadPoolExecutor.submit,process.ProcessPoolExecutor.submit} "
+          "multiprocessing.pool.Pool.apply_async threading.Thread.start multiprocessing.process.BaseProcess.start "
+          "subprocess.Popen.__init__ queue.Queue.put", "_state/census/handovers.py", When.SNAPSHOTS,
+          "Let a snapshot wait for the work that the loop has given to threads and processes."),
+    Patch("queue.Queue.get multiprocessing.queues.{Queue.get,SimpleQueue.get} concurrent.futures.Future.result "
+          "multiprocessing.connection._ConnectionBase.recv", "_state/census/handovers.py", When.SNAPSHOTS,
+          "Find the threads and processes that feed the loop."),
     Patch("transformers.Trainer.train", "_auto/trainers/transformers.py", When.AUTO, "Attach to the trainer."),
     Patch(f"{_LIGHTNING}.Trainer._run pytorch_lightning.Trainer._run", "_auto/trainers/lightning/loop.py", When.AUTO,
           "Attach to the trainer."),
@@ -254,13 +261,6 @@ REGISTERED = (
     Patch("sys.addaudithook", "_verifying/guard.py", When.VERIFY, "Keep the runs from changing the script's files."),
     Patch("torch.optim.optimizer.register_optimizer_step_pre_hook", "_worker/activity/updates.py", When.SNAPSHOTS,
           "Find the training loop, report progress, compare repeated steps, and wait for a snapshot's copy."),
-    Patch("concurrent.futures.{thread.ThreadPoolExecutor,process.ProcessPoolExecutor}.submit "
-          "multiprocessing.pool.Pool.apply_async threading.Thread.start multiprocessing.process.BaseProcess.start "
-          "subprocess.Popen.__init__ queue.Queue.put", "_state/census/handovers.py", When.SNAPSHOTS,
-          "Let a snapshot wait for the work that the loop has given to threads and processes."),
-    Patch("queue.Queue.get multiprocessing.queues.{Queue,SimpleQueue}.get multiprocessing.connection.Connection.recv "
-          "concurrent.futures.Future.result", "_state/census/handovers.py", When.SNAPSHOTS,
-          "Find the threads and processes that feed the loop."),
     Patch("torch.serialization.register_package", "_worker/activity/progress_signs.py", When.SNAPSHOTS,
           "Report calls of `torch.save` as progress."),
     Patch("torch.optim.Optimizer.{register_step_pre_hook,step}", "_torch/hooks.py", When.SNAPSHOTS,

@@ -219,7 +219,7 @@ def install() -> None:
     _patch_method(subprocess.Popen, "__init__", HANDOVERS.note_program)
     _patch_method(queue.Queue, "put", HANDOVERS.note_put)
     _patch_method(multiprocessing.queues.SimpleQueue, "get", HANDOVERS.note_get)
-    _patch_method(multiprocessing.connection.Connection, "recv", HANDOVERS.note_get)
+    _patch_method(multiprocessing.connection._ConnectionBase, "recv", HANDOVERS.note_get)
     _patch_get(queue.Queue)
     _patch_get(multiprocessing.queues.Queue)
 
