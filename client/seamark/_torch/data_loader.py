@@ -181,6 +181,11 @@ def stop_workers(loader: Any) -> None:
         loader._iterator = None
 
 
+def has_stopped_workers(iterator: Any) -> bool:
+    """Whether the workers of a multi-process iterator have been ended, which closes their queues."""
+    return bool(iterator._shutdown)
+
+
 def seed_of(iterator: Any) -> int:
     """Returns the base seed from which the iterator's workers derive their seeds."""
     return int(iterator._base_seed)

@@ -193,7 +193,7 @@ class Pass:
             batch = self.kept.load(self.handed, original, iterator) if self.kept.is_possible else original(iterator)
         except StopIteration:
             self.has_ended = True
-            if self.is_persistent:
+            if self.is_persistent and not data_loader.has_stopped_workers(iterator):
                 # A snapshot then finds the answers without waiting, even if the workers have been killed since.
                 self.workers.ask(iterator)
             raise
