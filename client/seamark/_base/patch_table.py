@@ -167,9 +167,10 @@ TEMPORARY = (
     Patch("transformers.Trainer.{_run_epoch,_save_checkpoint} transformers.trainer.speed_metrics",
           "_auto/trainers/transformers.py", When.AUTO,
           "Take and restore snapshots, check the state before a checkpoint, and correct the speed metrics."),
+    Patch("transformers.trainer_callback.CallbackHandler.on_epoch_begin", "_auto/trainers/transformers.py", When.AUTO,
+          "Keep the weights that callbacks use there, and leave out the finished epochs in a resume."),
     Patch("transformers.Trainer.{get_resumed_dataloader?,_load_rng_state} transformers.trainer.skip_first_batches "
-          "transformers.TrainingArguments.{eval_on_start,ignore_data_skip} "
-          "transformers.trainer_callback.CallbackHandler.on_epoch_begin", "_auto/trainers/transformers.py",
+          "transformers.TrainingArguments.{eval_on_start,ignore_data_skip}", "_auto/trainers/transformers.py",
           When.RESUME, "Keep the trainer from repeating or undoing what Seamark restores."),
     Patch(f"{_LIGHTNING}.Trainer.save_checkpoint {_LIGHTNING}.loops._TrainingEpochLoop.advance "
           f"{_LIGHTNING}.loops._FitLoop.{{on_run_start,on_advance_start,on_run_end}} "

@@ -77,11 +77,11 @@ class PendingState:
         else:
             tell_if_alone(f"step {self._step}: restored from {self._where}", log)
 
-    def pass_loop(self) -> None:
-        """Loads the saved weights for the code after a loop that is skipped because it had already finished."""
+    def pass_loop(self, stretch: Stretch | None = None) -> None:
+        """Loads the weights for the code after a finished loop, which is skipped. In an epoch, that is ``stretch``."""
         self.go_back_to(None)
-        self.begin_rerun(None)
-        if own_rank() == 0:
+        self.begin_rerun(stretch)
+        if stretch is None and own_rank() == 0:
             tell_user(
                 "the training resumes in a later loop. The earlier loops are skipped, and the code after them runs "
                 "again with the restored, later weights. For epochs, write: for epoch in state.epochs(N)"

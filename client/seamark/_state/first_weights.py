@@ -6,7 +6,7 @@ are copied into host memory just before their first use, and are a part of each 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Mapping
+from collections.abc import Callable, Container, Iterable, Mapping
 from time import monotonic
 from typing import Any
 
@@ -20,14 +20,18 @@ from seamark._state.state_dicts import copied
 from seamark._state.training_state import TrainingState
 from seamark._torch import gpu
 from seamark._torch.group import own_rank, world_size
+from seamark._torch.tensors import has_memory, local
 from seamark._torch.weight_watch import WATCH, outside_of_transforms
 from seamark._worker.activity.steps import STEPS, timed
 from seamark._worker.errors.hook_errors import contained
+from seamark._worker.stops.preemption import has_sigterm
 
 SHARE, MOST_AT_ONCE = 0.005, 1.0
-"""The share of the time, and the seconds at once, that copies may take in short epochs."""
-SHORT_EPOCH = 5.0
-"""The seconds for which snapshots may wait for the next epoch, to spare a copy."""
+"""The share of the time, and the seconds at once, that copies may take."""
+PATIENCE = 10.0
+"""The seconds for which a snapshot waits for an epoch without a copy to end, after SIGTERM or if that is overdue."""
+ALIASED_BYTES = 4 << 20
+"""The total size of the weights that each stretch gets a copy of, because the script's variables refer to them."""
 
 Stretch = tuple[int, int]
 """The number of training loops around a stretch, less one, and of the inner ones that have ended before it."""
@@ -61,13 +65,19 @@ class FirstWeights:
         self._are_out_of_reach = any(each.requires_grad and id(each) in left_out for each in parameters)
         self._loose = [name for name in state.parameters if name.endswith(WITHOUT_MODEL)]
         self._copies: dict[Stretch, Weights] = {}
-        self._skipped_at: dict[Stretch, float] = {}
-        """When each stretch began that has used weights, but whose short epoch was not worth a copy."""
+        self._aliased: dict[str, list[str]] = {}
+        """The entries and names of the weights in `note_aliases`."""
+        self._problems: dict[Stretch, str] = {}
+        """Why each stretch that has used weights has no copy."""
+        self._waits_until: dict[Stretch, float] = {}
+        """Until when snapshots wait for the end of the epoch, for each stretch that had no time for a copy."""
         self._began_at: dict[Stretch, float] = {}
         self._allowance = Allowance(SHARE, MOST_AT_ONCE, monotonic())
         self._stretch: Stretch | None = None
         """The stretch that is running, until it has used the models."""
-        self._is_short = False
+        self._expected_end: float | None = None
+        """When the running stretch should come again, if it may do without a copy until then."""
+        self._is_expected = True
         self._may_be_step = False
         """Whether the stretch has entered a loop that may train, so that a use may belong to its first step."""
         self._has_used = False
@@ -79,18 +89,46 @@ class FirstWeights:
     def forget(self, first: Stretch = TOP) -> None:
         """Frees the weights of a stretch and of all later ones, because no resume would run them again."""
         self.stop()
-        for kept in (self._copies, self._skipped_at):
+        for kept in (self._copies, self._problems, self._waits_until):
             for stretch in [each for each in kept if each >= first]:
                 del kept[stretch]
 
-    def watch(self, stretch: Stretch, *, may_skip: bool = True) -> None:
-        """Begins a stretch. Without ``may_skip``, it gets a copy of the weights that it uses whatever that costs."""
+    def note_aliases(self, weights: Iterable[torch.Tensor]) -> None:
+        """Notes the weights that the script can read through its own variables, which no watch sees."""
+        state = self._state
+        addresses = {local(weight).data_ptr() for weight in weights}
+        if not addresses or state.is_sharded or self._are_out_of_reach:
+            return
+        tables = self._present([name for name in self._tables() if name not in self._loose])
+        places = ((name, key) for name, table in tables.items() for key in table if has_memory(table[key]))
+        found = [(name, key) for name, key in places if local(tables[name][key]).data_ptr() in addresses]
+        room = ALIASED_BYTES
+        for name, key in sorted(found, key=lambda place: tables[place[0]][place[1]].nbytes):
+            room -= tables[name][key].nbytes
+            if room >= 0:
+                self._aliased.setdefault(name, []).append(key)
+
+    def watch(self, stretch: Stretch, *, may_skip: bool = True, is_expected: bool = True) -> None:
+        """Begins a stretch.
+
+        Args:
+            stretch: the code that follows.
+            may_skip: False if it needs a copy of the weights that it uses, whatever that costs.
+            is_expected: whether an inner loop is known to follow. If not, only its first pass is watched.
+        """
+        before = self._began_at.get(stretch)
+        if before is not None and not is_expected:
+            return
         self.forget(stretch)
         now = monotonic()
-        self._is_short = may_skip and now - self._began_at.get(stretch, -SHORT_EPOCH) < SHORT_EPOCH
+        self._expected_end = now + (now - before) if may_skip and before is not None else None
         self._began_at[stretch] = now
         self._stretch = stretch
+        self._is_expected = is_expected
         self._may_be_step = False
+        if self._aliased and not gpu.is_capturing():
+            with contained(), outside_of_transforms():
+                self._copies[stretch] = copied(self._present_aliases())
         if self._loose:
             # No watch sees their use.
             self._keep(stretch, self._loose)
@@ -124,15 +162,21 @@ class FirstWeights:
     def _keep(self, stretch: Stretch, names: list[str]) -> None:
         began = monotonic()
         # A step that is observed is close to a snapshot, or one that SIGTERM waits for.
-        if self._is_short and not STEPS.is_observed and not self._allowance.has_time(began):
-            self._skipped_at[stretch] = began
+        if self._expected_end is not None and not STEPS.is_observed and not self._allowance.has_time(began):
+            length = self._expected_end - self._began_at[stretch]
+            self._waits_until[stretch] = self._expected_end + max(length, PATIENCE)
+            self._problems[stretch] = "were not kept, because copies had taken too much time"
             return
         with contained(), outside_of_transforms():
             weights = self._present(names)
             if problem := self._problem_with(weights):
-                _note_obstacle(problem)
+                self._problems[stretch] = problem
+                if self._is_expected:
+                    _note_obstacle(problem)
             else:
-                self._copies[stretch] = self._copies.get(stretch, {}) | copied(weights)
+                earlier = self._copies.get(stretch, {})
+                copies = {name: table | earlier.get(name, {}) for name, table in copied(weights).items()}
+                self._copies[stretch] = earlier | copies
         self._allowance.charge(monotonic() - began, monotonic())
 
     def _tables(self) -> Weights:
@@ -149,6 +193,13 @@ class FirstWeights:
 
         return {name: {key: value for key, value in tables[name].items() if is_needed(name, key)} for name in names}
 
+    def _present_aliases(self) -> Weights:
+        tables = self._tables()
+        return {
+            name: {key: tables[name][key] for key in keys if key in tables[name]}
+            for name, keys in self._aliased.items()
+        }
+
     def _problem_with(self, weights: Weights) -> str:
         flat = self._state.flat
         if self._are_out_of_reach or flat.are_in_use or flat.are_whole or gpu.is_capturing():
@@ -159,15 +210,20 @@ class FirstWeights:
 
     # --- a snapshot ----------------------------------------------------------------------------------------
 
-    @property
-    def delay_snapshot(self) -> bool:
-        """Whether a snapshot should wait for the next epoch, because this one has no copy and will end soon."""
-        return any(monotonic() - at < 2 * SHORT_EPOCH for at in self._skipped_at.values())
+    def puts_off_snapshot(self) -> bool:
+        """Returns whether a snapshot should wait for the next epoch, because this one has no copy."""
+        if not self._waits_until:
+            return False
+        now = monotonic()
+        if has_sigterm():
+            self._waits_until = {stretch: min(until, now + PATIENCE) for stretch, until in self._waits_until.items()}
+        return now < max(self._waits_until.values())
 
     def packed(self) -> PackedState:
         """Returns the copies as an entry of a packed state, if there are any."""
-        if self._skipped_at and not self.delay_snapshot:
-            _note_obstacle("were not kept, because the epoch was expected to be short")
+        if not self.puts_off_snapshot():
+            for problem in self._problems.values():
+                _note_obstacle(problem)
         copies = [(*stretch, weights) for stretch, weights in self._copies.items()]
         return entries(first_weights=copies) if copies else {}
 
@@ -194,7 +250,7 @@ class FirstWeights:
             whole = {name: later[name] | weights.get(name, {}) for name in self._tables()}
             self._state.load_models(whole, {name: whole[name + BUFFERS] for name, _ in self._state.models()})
         self._are_loaded = bool(weights)
-        has_models = any(name not in self._loose for name in weights)
+        has_models = any(name + BUFFERS in weights and name in weights for name, _ in self._state.models())
         WATCH.start(self._before_later_use, None if has_models else self._layers, optimizers=True)
 
     def _before_later_use(self) -> None:

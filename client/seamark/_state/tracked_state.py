@@ -157,6 +157,7 @@ class TrackedState(LoopState):
             variables.baseline.leave_out_attribute([layer], name)
         variables.baseline.leave_out({id(own_parameters(layer)) for layer, _ in views})
         variables.leave_to_state(weights, [*plain, *of_parameters, *tensors_in(of_parameters), *self.whole.values()])
+        self.first_weights.note_aliases(variables.aliased_weights())
         self._leave_out_scalers()
 
     def _leave_out_scalers(self) -> None:
@@ -177,7 +178,7 @@ class TrackedState(LoopState):
     @property
     def is_mid_step(self) -> bool:
         """Whether the step in progress has state that no snapshot would have."""
-        if self.first_weights.delay_snapshot or self.census.puts_off_snapshot():
+        if self.first_weights.puts_off_snapshot() or self.census.puts_off_snapshot():
             return True
         return self.is_cut_short or self.gradients.are_hidden or bool(self.state.scaler_stages())
 

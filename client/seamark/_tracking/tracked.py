@@ -151,6 +151,7 @@ class Tracked:
         self._lifecycle.find_state(self._objects, max_overhead=max_overhead, bad_steps=bad_steps)
         self.batch_index = 0
         self._is_in_epochs = False
+        self._most_inner_loops = 0
 
     @property
     def step(self) -> int:
@@ -216,7 +217,7 @@ class Tracked:
                 saved.place.outer,
                 saved.place.inner,
             ):
-                saved.pass_loop()
+                saved.pass_loop(None if is_outer else (0, self._position.place.inner))
                 return
             items = items_from(saved)
             self._load(site, has_counted=self._position.epoch is None or self._position.epoch.taken > 1)
@@ -312,6 +313,7 @@ class Tracked:
         place = self._position.place
         self._position.place = LoopPlace(place.outer + 1) if is_outer else place._replace(inner=place.inner + 1)
         own = self._position.place
+        self._most_inner_loops = max(self._most_inner_loops, own.inner)
         try:
             with explained():
                 if is_outer:
@@ -333,6 +335,8 @@ class Tracked:
                     if not self._lifecycle.pending:
                         self._objects.first_weights.forget()
                     self._lifecycle.loop_left()
+                elif self._is_in_epochs and not self._lifecycle.pending:
+                    self._objects.first_weights.watch((0, own.inner), is_expected=own.inner < self._most_inner_loops)
 
     def _close_epoch(self) -> None:
         """Closes the current epoch's iterator, so that the loader's workers exit as they would without Seamark."""

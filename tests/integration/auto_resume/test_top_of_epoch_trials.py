@@ -87,9 +87,23 @@ def test_each_of_two_nested_tops_has_its_own_weights(trial, tmp_path, script):
     check_resumes(trial, tmp_path, script, f"for turn in range(3):\n    {TOPS['forward pass']}\n{inner}", step=19)
 
 
-def test_the_code_between_two_inner_loops_sees_its_first_weights(trial, tmp_path, script):
+@pytest.mark.parametrize("step", [7, 15], ids=["first epoch", "second epoch"])
+def test_the_code_between_two_inner_loops_sees_its_first_weights(trial, tmp_path, script, step):
     loops = in_epochs(f"{TOPS['buffer']}\ntrain()\n{TOPS['attribute']}", 3)
-    check_resumes(trial, tmp_path, script, loops, step=15)
+    check_resumes(trial, tmp_path, script, loops, step=step)
+
+
+@pytest.mark.parametrize("alias", ["model[3].weight", "model[0].bias.data", "model[1].running_var"])
+def test_a_weight_in_a_variable_of_the_script_has_its_first_value(trial, tmp_path, script, alias):
+    check_resumes(trial, tmp_path, script, f"kept = [{alias}]\n" + in_epochs("show(kept[0].detach())"), step=11)
+
+
+@pytest.mark.parametrize(
+    ("data", "place"), [("numpy.ones(50_000)", "data[7]"), ("[[1.0] for _ in range(999)]", "data[7][0]")]
+)
+def test_a_write_to_large_data_before_the_first_update_is_kept(trial, tmp_path, script, data, place):
+    top = f"if epoch == 0:\n    {place} = 5.0\nshow(torch.tensor(epoch + {place}))"
+    check_resumes(trial, tmp_path, script, f"import numpy\ndata = {data}\n{in_epochs(top)}", step=11)
 
 
 def test_a_parameter_outside_of_any_model_has_its_first_value(trial, tmp_path, script):
@@ -111,9 +125,9 @@ def test_a_compiled_function_sees_its_first_weights(trial, tmp_path, script):
 
 @pytest.mark.parametrize("leave", ["break", "return", "continue"])
 def test_a_resume_that_later_weights_lead_astray_falls_back(trial, tmp_path, script, leave):
-    # No watch sees a tensor that the script has in a variable of its own.
-    loops = textwrap.indent(in_epochs(f"if counter > 4:\n    {leave}"), "    ")
-    script.write_text(f"{SETUP}counter = model[1].num_batches_tracked\ndef main():\n{loops}main()\nfinish(model)\n")
+    # No watch sees a tensor behind one of its methods.
+    loops = textwrap.indent(in_epochs(f"if count() > 4:\n    {leave}"), "    ")
+    script.write_text(f"{SETUP}count = model[1].num_batches_tracked.item\ndef main():\n{loops}main()\nfinish(model)\n")
     plain, out = tmp_path / "plain", tmp_path / "out"
     assert trial(plain, script, resumes=False) == 0
     codes = [trial(out, script, kill_at=15), trial(out, script), trial(out, script)]
@@ -160,6 +174,12 @@ def test_no_weights_are_copied_for_code_that_needs_none(trial, tmp_path, script,
     script.write_text(SETUP + KEPT + loops)
     assert trial(tmp_path, script) == 0, read(tmp_path)
     assert "  copy" not in read(tmp_path)
+
+
+def test_an_evaluation_at_the_end_costs_a_copy_only_in_the_first_epoch(trial, tmp_path, script):
+    script.write_text(SETUP + KEPT + in_epochs("pass") + "    model(rows)\n")
+    assert trial(tmp_path, script) == 0, read(tmp_path)
+    assert read(tmp_path).count("  copy") == 1
 
 
 def test_sigterm_waits_for_the_end_of_a_short_epoch_that_was_not_worth_a_copy(trial, tmp_path, script):

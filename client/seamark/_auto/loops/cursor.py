@@ -94,6 +94,7 @@ class Cursor:
 
     def close(self) -> None:
         """Releases the script's objects at once, although the state refers back to this cursor."""
+        self.state.first_weights.stop()
         del self.state, self.start, self.outermost
 
     def name(self) -> None:
@@ -133,12 +134,12 @@ class Cursor:
         """Identifies the code of a loop's iteration that follows ``ended`` of its inner training loops."""
         return self._levels.index(level) - self._levels.index(self.outermost), ended
 
-    def watch_weights(self, level: Level) -> None:
+    def watch_weights(self, level: Level, *, is_expected: bool = True) -> None:
         """Keeps the weights that the following code of a loop's iteration uses, until its next inner loop."""
         stretch = self.stretch_in(level, len(level.ended))
         with contained():
             # No later epoch would take the snapshots that this one puts off.
-            self.state.first_weights.watch(stretch, may_skip=not self.state.is_in_last_epoch)
+            self.state.first_weights.watch(stretch, may_skip=not self.state.is_in_last_epoch, is_expected=is_expected)
 
     def forget_weights(self, level: Level, *, only_inner: bool = False) -> None:
         """Frees the weights that were kept for a loop's iteration, or only for the loops inside of it."""

@@ -17,6 +17,7 @@ from seamark._auto.adapters.experiments import describe
 from seamark._auto.deepspeed import custom_loop as deepspeed
 from seamark._auto.loops.iterators import ScriptIterators
 from seamark._auto.run.script_run import ScriptRun
+from seamark._base.allowance import Allowance
 from seamark._state import megatron
 from seamark._state.census.census import LoopStart
 from seamark._state.changes import Setup
@@ -29,6 +30,9 @@ from seamark._state.variables.scopes import Scopes
 from seamark._state.variables.variables import Variables
 from seamark._torch.modules import all_buffers
 from seamark._worker.stops import script_handlers
+
+_READING = Allowance(0.005, 1.0, time.monotonic())
+"""The time for reading all data at the start of loops that show no sign of training."""
 
 
 class Start:
@@ -59,6 +63,15 @@ class Start:
         if self._settings and run.record.rank == 0:
             self.built = describe(run, self.objects, self._settings.first, self._named(DataLoader))
         script_handlers.WATCHERS.add(self.baseline)
+
+    def read_data(self, *, is_likely: bool) -> None:
+        """Records the contents of large data before the first update, if a training ``is_likely`` or that is cheap."""
+        began = time.monotonic()
+        if is_likely:
+            self.baseline.read_first_digests()
+        elif _READING.has_time(began):
+            self.baseline.read_first_digests()
+            _READING.charge(time.monotonic() - began, time.monotonic())
 
     def has_weights_of(self, optimizer: Any) -> bool:
         """Whether ``optimizer`` updates any parameter that existed when the loop started."""

@@ -208,6 +208,7 @@ class Tracker:
                 level.start = Start(self._run, self._optimizers)
                 if time_stamps.put_back(self._run, level.start.baseline, level.key):
                     level.start = Start(self._run, self._optimizers)
+                level.start.read_data(is_likely=site.speaks_of_training)
         return level
 
     def _inner_level(self, site: Site) -> Level | None:
@@ -449,8 +450,9 @@ class Tracker:
         if not level.has_inner and self._discovery.note_length(level.site.name, level.items.length):
             parent.has_inner = len(parent.ended) > 1
         cursor.forget_weights(parent, only_inner=parent.has_inner)
-        if parent.ended and self._discovery.expects_inner_loop(parent.site.name, len(parent.ended)):
-            cursor.watch_weights(parent)
+        is_expected = self._discovery.expects_inner_loop(parent.site.name, len(parent.ended))
+        if parent.ended and (is_expected or (parent.has_inner and cursor.has_epochs(parent))):
+            cursor.watch_weights(parent, is_expected=is_expected)
 
     # --- the training --------------------------------------------------------------------------------------
 

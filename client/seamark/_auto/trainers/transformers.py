@@ -38,6 +38,7 @@ from seamark._auto.trainers.adapter import TrainerAdapter, refused_together
 from seamark._auto.trainers.own_checkpoints.framework_checkpoints import is_torn, newest_of_trainer
 from seamark._base.patching import patch, replaced, wrapped
 from seamark._base.urls import is_url
+from seamark._state.first_weights import TOP
 from seamark._state.loaders.samples import rescaled
 from seamark._torch.group import of_rank
 from seamark._worker.connection.notices import tell_user
@@ -199,11 +200,18 @@ class TrainerLoop(TrainerCallback):  # type: ignore[misc]
             with self._lifecycle.run.call.saving():
                 save(*arguments, **named)
 
+        begin_epoch = trainer.callback_handler.on_epoch_begin
+
+        def on_epoch_begin(*arguments: Any, **named: Any) -> Any:
+            with self._adapter.watching_weights(TOP):
+                return begin_epoch(*arguments, **named)
+
         trainer.add_callback(self)
         try:
             hooks = {"_run_epoch": functools.partial(self._run_epoch, run_epoch), "_save_checkpoint": save_checkpoint}
             speeds = wrapped(transformers.trainer, speed_metrics=self._speed_metrics)
-            with replaced(trainer, **hooks), speeds, self._until_loaded:
+            top = replaced(trainer.callback_handler, on_epoch_begin=on_epoch_begin)
+            with replaced(trainer, **hooks), speeds, top, self._until_loaded:
                 yield
         finally:
             trainer.pop_callback(self)
@@ -338,6 +346,7 @@ class TrainerLoop(TrainerCallback):  # type: ignore[misc]
         handler, idle = trainer.callback_handler, TrainerCallback.on_epoch_begin
         if any(getattr(type(callback), "on_epoch_begin", idle) is not idle for callback in handler.callbacks):
             self._load(is_last=False)
+            self._adapter.begin_rerun(TOP)
             trainer.state.epoch = self._epoch
         trainer.control = handler.on_epoch_begin(trainer.args, trainer.state, trainer.control)
         done = self._skipped + self._adapter.position_in(loader)[1]

@@ -36,6 +36,7 @@ from seamark._state.variables.watches import (
     OpaqueWatch,
     Watches,
     is_small,
+    read_digest,
 )
 from seamark._torch.data_loader import PRIVATE_ITERATOR
 from seamark._torch.fsdp1 import internals_of
@@ -424,6 +425,13 @@ class Baseline:
         return (PRIVATE_ITERATOR,) if issubclass(kind, DataLoader) else ()
 
     # --- the changes ---------------------------------------------------------------------------------------
+
+    def read_first_digests(self) -> None:
+        """Records the contents of arrays, long containers and CPU tensors, so that even an early write is noticed."""
+        for number, watch in self.watches.all.items():
+            thing = watch.get()
+            if not (isinstance(thing, torch.Tensor) and (not thing.is_cpu or _is_weight_or_buffer(self.nodes[number]))):
+                read_digest(watch)
 
     def leave_out(self, ids: Collection[int]) -> None:
         """Stops tracking changes in the objects with these ids."""

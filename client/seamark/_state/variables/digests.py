@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import pickle
-import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -18,45 +17,7 @@ from seamark._state.variables import kinds
 from seamark._state.variables.kinds import Kind
 from seamark._torch.tensors import has_memory, local, version_of
 
-QUICK_SECONDS = 0.1
-"""The time up to which each snapshot reads all of an object."""
-TIME_SHARE = 0.005
-"""The share of the time that reading a larger object again may take."""
 PIECE_BYTES = 16 << 20
-
-
-class Reading[T]:
-    """Reads all of an object at each snapshot if that is quick, and otherwise at growing intervals.
-
-    An object that training changes is soon found to have changed, and needs no more readings. So those of a large
-    object mostly confirm that a data set is still the same.
-
-    Attributes:
-        first: the result of the first reading.
-        is_behind: whether the latest snapshot had no reading.
-    """
-
-    def __init__(self) -> None:
-        self.first: T | None = None
-        self.is_behind = False
-        self._snapshots = -1
-        self._seconds = 0.0
-        self._at = 0.0
-
-    def result(self, read: Callable[[], T]) -> T:
-        """Calls ``read`` if a reading is due, and otherwise returns the first result."""
-        self._snapshots += 1
-        is_due = self._snapshots.bit_count() == 1 or self._seconds <= TIME_SHARE * (time.monotonic() - self._at)
-        self.is_behind = self._seconds > QUICK_SECONDS and not is_due
-        if self.is_behind and self.first is not None:
-            return self.first
-        began = time.thread_time()
-        found = read()
-        self._seconds = time.thread_time() - began
-        self._at = time.monotonic()
-        if self.first is None:
-            self.first = found
-        return found
 
 
 def digest_of_array(array: np.ndarray[Any, Any]) -> int:

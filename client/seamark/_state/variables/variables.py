@@ -113,6 +113,13 @@ class Variables:
         self._files = {node: input_files.position_in(node.get()) for node in files}
         self._bytes_read = {node.path: input_files.bytes_read(node.get()) for node in files}
 
+    def aliased_weights(self) -> list[torch.Tensor]:
+        """Returns the weights that a variable refers to other than through a model or an optimizer."""
+        holders = (holder for holder in self.baseline.holders() if holder.node.room is None)
+        things = ((holder.node, holder.first_value(key)) for holder in holders for key in holder.first)
+        found = (thing for node, thing in things if issubclass(type(thing), torch.Tensor) and not _is_in_model(node))
+        return [weight for weight in map(self._weight_at, found) if weight is not None]
+
     def begin_loop(self) -> None:
         """Refreshes the weight addresses, because the script may have moved its models."""
         self._find_addresses()
@@ -459,7 +466,7 @@ class Variables:
                 note_lost(shown(path))
 
     def _note_obstacles(self, writer: VariableWriter) -> None:
-        """Reports the script's data that a snapshot lacks, and what it may lack."""
+        """Reports the script's data that a snapshot lacks."""
         for path, what in writer.unsaved_data.items():
             if is_scripts_own(self.baseline, path):
                 # Only a restore can be certain: a later snapshot may be complete, or the code may make the data again.
@@ -469,8 +476,13 @@ class Variables:
             if not writer.has_written(optimizer):
                 cause = f"the state of an optimizer ({type(optimizer).__name__}) to which no variable leads"
                 note_obstacle(Obstacle(cause, Rung.REPLAY, is_certain=True))
-        unread = (shown(self.baseline.nodes[number].path) for number in self.baseline.watches.unread())
-        SUSPECTS.add_possible(unread, "it is so large that not every snapshot reads all of it to find a first change")
+
+
+def _is_in_model(node: Node | None) -> bool:
+    """Whether a model, an optimizer or the like is on the path to an object."""
+    while node and not node.is_model_part:
+        node = node.parent
+    return node is not None
 
 
 def _is_other_number(before: float, now: object) -> bool:

@@ -20,14 +20,14 @@ from seamark._state.checksums import content_of, hash_bytes
 from seamark._state.loaders.batch_digest import digest_of_batch
 from seamark._state.random_numbers import is_generator, state_of
 from seamark._state.variables import kinds
-from seamark._state.variables.digests import ObjectHasher, Reading, digest_of_array, digest_of_tensor, is_in_file
+from seamark._state.variables.digests import ObjectHasher, digest_of_array, digest_of_tensor, is_in_file
 from seamark._state.variables.kinds import ITEMS, SCALARS, members
 from seamark._torch.tensors import has_memory, local, version_of
 
 SMALL_BYTES, MOST_SMALL = 64 << 10, 64
 """The maximum size and count of CPU tensors and arrays that use their full digest as their signature."""
 LARGE_BYTES = 256 << 20
-"""The size above which a CPU tensor or array has a `Reading`, and is sampled between its readings."""
+"""The size above which a CPU tensor or array is only sampled if it is a mapped file."""
 ITEMS_AT_ONCE = 10_000
 """The number of items that one `ObjectHasher` reads. It remembers all objects that it meets."""
 
@@ -51,7 +51,6 @@ class DataWatch:
         self.get: Callable[[], Any] = weakref.ref(thing, when_freed) if is_weak else lambda: thing
         self._is_compared = is_compared or not isinstance(thing, torch.Tensor | np.ndarray)
         self._is_skipped = is_skipped
-        self.reading: Reading[int] | None = None
         self.first_sign = self.sign()
         self.first_digest: object = None
         self.has_changed = False
@@ -71,22 +70,19 @@ class DataWatch:
             own = local(thing)
             if own.is_cuda or own.nbytes <= LARGE_BYTES:
                 return content_of(own)
-            return digest_of_batch(own), self._read(lambda: 0 if is_in_file(own.data_ptr()) else digest_of_tensor(own))
+            return digest_of_batch(own) if is_in_file(own.data_ptr()) else digest_of_tensor(own)
         if not isinstance(thing, np.ndarray):
             return state_of(thing) if is_generator(type(thing)) else hash_bytes(thing)
         if thing.dtype.hasobject:
-            return self._read(lambda: _digest_of_items(thing.flat, self._is_skipped))
+            return _digest_of_items(thing.flat, self._is_skipped)
         if thing.nbytes <= LARGE_BYTES:
             return digest_of_array(thing)
         if not thing.flags.writeable:
             return 0
+        if not is_in_file(thing.ctypes.data):
+            return digest_of_array(thing)
         # One element of every 4 KiB is enough to notice a new row in a replay buffer.
-        sample = thing.reshape(-1)[:: 4096 // thing.itemsize + 1].tobytes() if thing.flags.c_contiguous else b""
-        return hash_bytes(sample), self._read(lambda: 0 if is_in_file(thing.ctypes.data) else digest_of_array(thing))
-
-    def _read(self, read: Callable[[], int]) -> int:
-        self.reading = self.reading or Reading()
-        return self.reading.result(read)
+        return hash_bytes(thing.reshape(-1)[:: 4096 // thing.itemsize + 1].tobytes()) if thing.flags.c_contiguous else 0
 
 
 def is_small(thing: Any) -> bool:
@@ -98,8 +94,6 @@ def is_small(thing: Any) -> bool:
 
 class OpaqueWatch:
     """Detects that an object which no snapshot can hold has changed. See ``kinds.sign_of_opaque``."""
-
-    reading = None
 
     def __init__(self, thing: Any) -> None:
         self._thing = thing
@@ -132,12 +126,12 @@ class LongWatch:
         self._thing, self.part, self.first = thing, part, list(members(thing, part))
         self._first_keys = self._keys()
         self._is_skipped = is_skipped
-        self.reading = Reading[int]()
         self.first_sign = self.sign()
         self.first_digest: object = None
         self.has_changed = False
         self.has_first_items = True
         self._are_constant: bool | None = None
+        self._first_of_items: int | None = None
         self._sorted_ids: tuple[Any, Any] | None = None
         self._order: tuple[list[Any], torch.Tensor | None] = [], None
 
@@ -161,7 +155,10 @@ class LongWatch:
             self._are_constant = _are_constant(self.first)
         if self._are_constant or not self.has_first_items:
             return
-        if self.reading.result(lambda: _digest_of_items(self.first, self._is_skipped)) != self.reading.first:
+        digest = _digest_of_items(self.first, self._is_skipped)
+        if self._first_of_items is None:
+            self._first_of_items = digest
+        elif digest != self._first_of_items:
             self.has_first_items = False
             self.has_changed = True
 
@@ -215,14 +212,15 @@ class DistantWatch:
     def __init__(self, things: Mapping[int, Any], is_skipped: IsSkipped) -> None:
         self.things = dict(things)
         self.changed: dict[int, None] = {}
-        self.reading = Reading[dict[int, int]]()
+        self._first: dict[int, int] | None = None
         self._is_skipped = is_skipped
 
     def read(self) -> None:
         """Looks for further changes."""
-        found = self.reading.result(self._digests)
-        first = self.reading.first or {}
-        self.changed |= {key: None for key, digest in found.items() if key in self.things and digest != first[key]}
+        found = self._digests()
+        if self._first is None:
+            self._first = found
+        self.changed |= {key: None for key, digest in found.items() if digest != self._first[key]}
 
     def _digests(self) -> dict[int, int]:
         # With a hasher for each, what they have in common would be read many times.
@@ -234,6 +232,16 @@ class DistantWatch:
 
 
 Watch = DataWatch | LongWatch | OpaqueWatch
+
+
+def read_digest(watch: Watch) -> None:
+    """Looks for a change in all of an object's content. The first digest is only recorded."""
+    if isinstance(watch, LongWatch):
+        watch.read_items()
+        watch.has_changed = watch.has_changed or not watch.digest()
+    elif not watch.has_changed and (digest := watch.digest()) is not None:
+        watch.first_digest = digest if watch.first_digest is None else watch.first_digest
+        watch.has_changed = digest != watch.first_digest
 
 
 class Watches:
@@ -264,16 +272,10 @@ class Watches:
                 watch.changed[number] = None
 
     def read_digests(self, largest: float = math.inf) -> None:
-        """Compares the digests of unchanged objects of up to ``largest`` bytes. A first digest is only recorded."""
+        """Compares the digests of unchanged objects of up to ``largest`` bytes."""
         for watch in self.all.values():
-            if _size_of(watch.get()) > largest:
-                continue
-            if isinstance(watch, LongWatch):
-                watch.read_items()
-                watch.has_changed = watch.has_changed or not watch.digest()
-            elif not watch.has_changed and (digest := watch.digest()) is not None:
-                watch.first_digest = digest if watch.first_digest is None else watch.first_digest
-                watch.has_changed = digest != watch.first_digest
+            if _size_of(watch.get()) <= largest:
+                read_digest(watch)
         for distant in self.distant if largest == math.inf else ():
             distant.read()
 
@@ -288,11 +290,6 @@ class Watches:
     def known_changes(self) -> dict[int, Watch]:
         """Returns the watches of live objects that are already known to have changed, without checking again."""
         return {number: watch for number, watch in self.all.items() if watch.has_changed and watch.get() is not None}
-
-    def unread(self) -> list[int]:
-        """Returns the ids of the objects that count as unchanged, although the latest snapshot has not read them."""
-        slow = ((number, watch.reading) for number, watch in self.all.items() if not watch.has_changed)
-        return [number for number, reading in slow if reading and reading.is_behind]
 
 
 def _size_of(thing: Any) -> float:

@@ -252,11 +252,13 @@ def test_only_a_mapped_file_is_taken_for_one(tmp_path) -> None:
     assert [digests.is_in_file(array.ctypes.data) for array in arrays] == [True, False]
 
 
-def test_a_slow_reading_is_repeated_at_growing_intervals(monkeypatch) -> None:
-    monkeypatch.setattr(digests, "QUICK_SECONDS", -1)
-    monkeypatch.setattr(digests, "TIME_SHARE", -1)
-    reading = digests.Reading()
-    assert [reading.result(lambda number=number: number) for number in range(10)] == [0, 1, 2, 0, 4, 0, 0, 0, 8, 0]
+def test_each_snapshot_finds_a_first_change_of_a_large_array(monkeypatch) -> None:
+    monkeypatch.setattr(watches, "LARGE_BYTES", 1_000)
+    root = {"array": np.zeros(50_000)}
+    variables = variables_of(root)
+    assert [saved_by(variables)["data"] for _ in range(5)] == [[]] * 5
+    root["array"][1] = 1
+    assert saved_by(variables)["data"]
 
 
 def far_away(thing: object) -> object:

@@ -214,6 +214,17 @@ def test_the_attributes_of_callbacks_and_subclasses_continue(caplog):
     assert not notes(caplog)
 
 
+def test_a_callback_at_the_start_of_an_epoch_sees_its_first_weights(caplog, capsys):
+    class Shows(TrainerCallback):
+        def on_epoch_begin(self, args, state, control, model, **_):
+            print("saw", model.base.bias.sum().item())
+
+    compare(plain_script(Shows()), ("on_step_end", 3), ("on_step_end", 9))
+    seen = [line for line in capsys.readouterr().out.splitlines() if line.startswith("saw")]
+    assert seen[3:] == [seen[0], seen[0], seen[1], seen[1], seen[2]]
+    assert not notes(caplog)
+
+
 def test_an_attribute_that_cannot_be_saved_is_named(caplog):
     class Late(TrainerCallback):
         def on_step_end(self, *_, **__):
