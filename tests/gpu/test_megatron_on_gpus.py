@@ -92,7 +92,7 @@ def test_the_job_trains_without_each_name_and_says_what_is_unknown_or_not_tested
     with standalone(home, "--auto-resume", *PRELOAD, script=SCRIPTS / "missing_names.py", arguments=NAMES) as run:
         assert run.finish(600.0) == 0, run.text() + run.logs()
         terminal = " ".join(run.text().split())
-    for begin in ("this training runs without auto-resume", "the result may differ from that of an undisturbed run"):
+    for begin in ("this training runs without auto-resume", "snapshots may lack some state"):
         pattern = rf"{begin}, because Seamark does not know a part of Megatron-Core \S+ \([^)]*?(\w+)'?\)"
         assert re.findall(pattern, terminal) == list(NAMES), terminal
     untested = "Megatron-Core 0.99.0 (not tested), the loop of Megatron-LM (not tested):"

@@ -9,6 +9,7 @@ import inspect
 import linecache
 import logging
 import random
+import re
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from types import FunctionType, MethodType
@@ -24,6 +25,7 @@ log = logging.getLogger("seamark.live")
 
 CHANGING_METHODS = frozenset({"append", "appendleft", "extend", "add", "update", "pop", "popleft", "setdefault"})
 WRITING_METHODS = frozenset({"write", "writelines", "writerow", "writerows"})
+LOGGING = re.compile(r"print|info|debug|warning|write|flush|log(_\w+)?|add_scalars?|set_(postfix|description)\w*")
 CONTAINERS = (list, dict, set, deque, torch.Tensor, np.ndarray)
 CHANGED_BY_USE = (Iterator, torch.Generator, random.Random, np.random.Generator, np.random.RandomState)
 CLOCKS = frozenset({"time", "perf_counter", "monotonic", "process_time", "now", "time_ns", "perf_counter_ns"})
@@ -58,10 +60,18 @@ class ForStatement:
         return self._loop is None or not _ends_with_commit(self._loop.body)
 
     @property
-    def counts_by_enumerate(self) -> bool:
-        """Whether the ``for`` header uses ``enumerate``."""
-        nodes = ast.walk(self._loop.iter) if self._loop else ()
-        return any(isinstance(node, ast.Name) and node.id == "enumerate" for node in nodes)
+    def depends_on_enumerate(self) -> bool:
+        """Whether the header counts with ``enumerate`` from a constant, and the body does more than log the count."""
+        if self._loop is None:
+            return False
+        calls = [node for node in ast.walk(self._loop.iter) if isinstance(node, ast.Call)]
+        starts = [
+            [*call.args[1:], *(each.value for each in call.keywords)] for call in calls if _name_of(call) == "enumerate"
+        ]
+        if not any(all(isinstance(node, ast.Constant) for node in start) for start in starts):
+            return False
+        count = self._loop.target.elts[0] if isinstance(self._loop.target, ast.Tuple) else None
+        return not isinstance(count, ast.Name) or any(_reads(statement, count.id) for statement in self._loop.body)
 
     @property
     def may_be_left_early(self) -> bool:
@@ -258,6 +268,27 @@ def _begins_with(name: str, beginnings: set[str]) -> bool:
     return any(
         f"{name}.".startswith((f"{begin}.", f"{begin}[")) or begin.startswith(f"{name}.") for begin in beginnings
     )
+
+
+def _name_of(call: ast.Call) -> str:
+    return getattr(call.func, "id", None) or getattr(call.func, "attr", "")
+
+
+def _only_logs(node: ast.AST) -> bool:
+    if isinstance(node, ast.If):
+        return all(map(_only_logs, [*node.body, *node.orelse]))
+    return (
+        isinstance(node, ast.Expr)
+        and isinstance(node.value, ast.Call)
+        and bool(LOGGING.fullmatch(_name_of(node.value)))
+    )
+
+
+def _reads(node: ast.AST, name: str) -> bool:
+    """Whether code reads a variable for another purpose than to log."""
+    if isinstance(node, ast.Name):
+        return node.id == name
+    return not _only_logs(node) and any(_reads(child, name) for child in ast.iter_child_nodes(node))
 
 
 def _ends_with_commit(body: list[ast.stmt]) -> bool:

@@ -18,6 +18,7 @@ from torch.optim.lr_scheduler import LRScheduler
 from seamark._checks.loop_source import ForStatement
 from seamark._checks.reachable import reachable
 from seamark._state.checksums import checksum
+from seamark._state.known_losses import note_lost
 from seamark._state.loaders.batches import Batches
 from seamark._state.state_dicts import parameters_of, unprepared
 from seamark._state.training_state import TrainingState
@@ -98,17 +99,14 @@ def name_what_begins_anew(loop: ForStatement, variables: Mapping[str, Any], stat
 
 
 def name_repeated_effects(loop: ForStatement, variables: Mapping[str, Any], *, has_counted: bool) -> None:
-    """Warns if resuming a ``track`` loop repeats lines in a file or resets an ``enumerate()`` counter.
+    """Warns if resuming a ``track`` loop repeats lines in a file, and notes a lost ``enumerate()`` counter.
 
     The loop's variables are restored and need no warning. ``has_counted`` is True if the loop resumes partway through.
     """
     if loop.effects(variables, lambda _: True).writes_files:
         tell_user(REPEATED_LINES)
-    if has_counted and loop.counts_by_enumerate:
-        tell_user(
-            "the run resumes, but enumerate() counts from 0 again. If the result depends on that number, use "
-            "state.batch_index or state.step"
-        )
+    if has_counted and loop.depends_on_enumerate:
+        note_lost("the count of enumerate(), which state.batch_index or state.step would keep")
 
 
 def with_article(kind: str) -> str:

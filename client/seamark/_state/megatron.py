@@ -16,8 +16,9 @@ from typing import Any
 import torch
 from torch import nn
 
+from seamark._base.ladder import Obstacle, Rung
+from seamark._state.known_losses import note_obstacle
 from seamark._state.stateful import Value
-from seamark._worker.connection.notices import tell_user
 from seamark._worker.errors.suspects import SUSPECTS
 
 TESTED = (0, 16)
@@ -39,7 +40,6 @@ UNTESTED_SETTINGS = {
     "cuda_graph_impl": "CUDA graphs",
     "context_parallel_size": "context parallelism",
 }
-MAY_DIFFER = "after a failure the result may differ from that of an undisturbed run, because "
 
 
 def is_from(thing: object, package: str = "megatron.") -> bool:
@@ -173,7 +173,7 @@ class _LateGather:
 
 
 class MegatronModels:
-    """The Megatron-Core models of one run, empty by default. Warns about parts that Seamark does not know.
+    """The Megatron-Core models of one run, empty by default. Unknown parts become obstacles.
 
     Args:
         things: the modules and the optimizers of torch that the script's variables lead to.
@@ -190,7 +190,7 @@ class MegatronModels:
             optimizer.register_step_post_hook(lambda *_: is_waiting.__setitem__(0, False))
         self._gathers: list[_LateGather] = []
         if problem := unknown(own):
-            tell_user(MAY_DIFFER + problem)
+            _note_obstacle(problem)
         elif own:
             self._gathers = [gather for gather in map(_LateGather, wrappers) if gather.is_used]
             SUSPECTS.add_untested(_untested(things))
@@ -216,11 +216,15 @@ class MegatronModels:
 
 @contextlib.contextmanager
 def _guarded() -> Iterator[None]:
-    """Turns an AttributeError or TypeError into a warning, since Megatron's attributes may change between releases."""
+    """Turns an AttributeError or TypeError into an obstacle, since Megatron's attributes may change."""
     try:
         yield
     except (AttributeError, TypeError) as error:
-        tell_user(MAY_DIFFER + _problem(error))
+        _note_obstacle(_problem(error))
+
+
+def _note_obstacle(problem: str) -> None:
+    note_obstacle(Obstacle(f"some state, because {problem}", Rung.REPLAY, is_certain=False))
 
 
 def _problem(error: Exception) -> str:

@@ -278,11 +278,6 @@ def remove_link(path: str) -> None:
         os.unlink(path)
 
 
-def rename_damaged(path: Path) -> None:
-    """Gives a file that can't be loaded a name under which no framework looks for it."""
-    path.rename(name_beside(str(path), ".damaged"))
-
-
 def discard(path: str) -> None:
     """Deletes a file or directory that repeated code has just written, and that an undisturbed run would not have."""
     shutil.rmtree(path) if os.path.isdir(path) and not os.path.islink(path) else os.unlink(path)

@@ -279,7 +279,7 @@ def test_a_fault_at_any_step_gives_the_bits_of_the_plain_script(memory, caplog, 
         assert found == expected, fault_at
         assert rest <= places - fault_at + 1, "more than one finished step was repeated"
     told = {note[:36] for note in notes(caplog).splitlines()}
-    passes_loops = script in (two_stages, two_loops_in_an_epoch, by_plain_epochs)
+    passes_loops = script in (two_stages, by_plain_epochs)
     assert told == ({"the training resumes in a later loop"} if passes_loops else set())
 
 
@@ -417,7 +417,7 @@ def test_gradients_that_the_script_deletes_take_no_memory(memory) -> None:
     assert described[3].entries[" gradients"].contents == []
 
 
-def test_a_count_by_enumerate_is_named(memory, caplog, monkeypatch) -> None:
+def test_a_count_by_enumerate_is_a_known_loss(memory, caplog, monkeypatch) -> None:
     monkeypatch.setenv("SEAMARK_ACCEPT_DIFFERENCE", "1")
 
     def script(state, made, fault):
@@ -427,7 +427,25 @@ def test_a_count_by_enumerate_is_named(memory, caplog, monkeypatch) -> None:
     with pytest.raises(Fault):
         result(script, seamark.track, 2)
     result(script, seamark.track)
-    assert "enumerate() counts from 0 again" in notes(caplog)
+    assert "differs" in notes(caplog)
+    assert "the count of enumerate()" in notes(caplog)
+
+
+@pytest.mark.parametrize("fault_at", [4, 10], ids=["first epoch", "second epoch"])
+def test_the_code_between_two_loops_of_an_epoch_sees_its_first_weights(memory, capsys, fault_at) -> None:
+    def script(state, made, fault):
+        for _ in state.epochs(2):
+            for turn in range(2):
+                for inputs in state.epoch(DataLoader(Samples(), 4)):
+                    backward(made, inputs), fault(), update(made)
+                if turn == 0:
+                    print(made["model"][0].bias.tolist())
+
+    with pytest.raises(Fault):
+        result(script, seamark.track, fault_at)
+    first = capsys.readouterr().out.splitlines()[-1]
+    result(script, seamark.track)
+    assert capsys.readouterr().out.splitlines()[0] == first
 
 
 def test_a_finished_training_says_so(tmp_path: Path, caplog) -> None:

@@ -8,10 +8,6 @@ import re
 import zipfile
 from pathlib import Path
 
-from seamark._auto.files.aside import rename_damaged
-from seamark._base.shown_paths import shown_path
-from seamark._worker.connection.notices import tell_user
-
 log = logging.getLogger("seamark")
 
 OF_TRAINER = r"checkpoint-(\d+)"
@@ -35,20 +31,6 @@ def is_torn(given: object, directory: Path) -> bool:
     if given is True:
         return bool(own) and not any(map(_is_complete, own))
     return any(path.absolute() == Path(str(given)).absolute() and not _is_complete(path) for path in own)
-
-
-def remove_torn_random_state(checkpoint: Path, rank: int) -> None:
-    """Renames a rank's RNG state file if the rank was killed while writing it.
-
-    Each rank writes its own file, so an otherwise complete checkpoint can contain a truncated one.
-    """
-    path = checkpoint / f"rng_state_{rank}.pth"
-    if path.exists() and not zipfile.is_zipfile(path):
-        tell_user(
-            f"an RNG state file in {shown_path(checkpoint)} is truncated. Its rank resumes with a different RNG "
-            "state, so the result may differ from that of an undisturbed run"
-        )
-        rename_damaged(path)
 
 
 def of_lightning(directory: Path) -> list[Path]:
@@ -92,4 +74,5 @@ def _is_complete(checkpoint: Path) -> bool:
         json.loads((checkpoint / "trainer_state.json").read_text())
     except (OSError, ValueError):
         return False
-    return True
+    # Each rank writes its own, perhaps later.
+    return all(map(zipfile.is_zipfile, checkpoint.glob("rng_state*.pth")))

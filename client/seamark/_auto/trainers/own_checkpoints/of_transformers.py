@@ -14,7 +14,6 @@ from seamark._auto.trainers.own_checkpoints.continuing import ContinuingAdapter
 from seamark._auto.trainers.own_checkpoints.framework_checkpoints import (
     is_torn,
     newest_of_trainer,
-    remove_torn_random_state,
 )
 from seamark._auto.trainers.transformers import TrainerLoop, load_weights, why_not
 from seamark._base.patching import replaced, wrapped
@@ -57,7 +56,6 @@ def _train(trainer: Trainer, adapter: ContinuingAdapter, options: dict[str, Any]
     if adapter.run.has_snapshot_in_memory or has_final_state:
         given = None
     elif newest is not None:
-        remove_torn_random_state(newest, trainer.args.process_index)
         state = TrainerState.load_from_json(str(newest / "trainer_state.json"))
         if not adapter.has_state:
             adapter.tell_of_continuing(state.global_step, newest)

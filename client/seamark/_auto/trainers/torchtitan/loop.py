@@ -20,8 +20,10 @@ from seamark._auto.adapters.attaching import Unsupported, attaching, refuse, sus
 from seamark._auto.adapters.attributes import Holder
 from seamark._auto.trainers.adapter import TrainerAdapter, refused_together
 from seamark._auto.trainers.torchtitan.parts import OF_ONE_PROCESS, TESTED, VERSION, Checkpoints, Method, Parts
+from seamark._base.ladder import Obstacle, Rung
 from seamark._base.patching import patch, replaced, wrapped
 from seamark._objects.locations import problem_with
+from seamark._state.known_losses import note_obstacle
 from seamark._state.stateful import Value
 from seamark._torch.group import own_rank
 from seamark._torch.tensors import locals_of, tensors_in
@@ -112,7 +114,7 @@ class TitanLoop:
         except Unsupported as reason:
             self._lifecycle.give_up(str(reason))
         else:
-            self._name_shuffle_buffer()
+            self._note_shuffle_buffer()
         if adapter.saved is None:
             return load(*arguments, **named) if has_snapshot else is_loaded
         with _rates_staying_tensors(parts.optimizers):
@@ -190,13 +192,10 @@ class TitanLoop:
                 f"keep every checkpoint, set {checkpoints.setting}=disabled"
             )
 
-    def _name_shuffle_buffer(self) -> None:
-        if own_rank() == 0 and has_shuffle_buffer(self._parts.loader):
-            tell_user(
-                "the state of a shuffled stream lacks the samples in its buffer, so after a failure the run gets other "
-                "samples, as it does when it resumes from a checkpoint: to avoid that, load the dataset without "
-                "streaming"
-            )
+    def _note_shuffle_buffer(self) -> None:
+        if has_shuffle_buffer(self._parts.loader):
+            cause = "the samples in the buffer of a shuffled stream (a dataset without streaming has none)"
+            note_obstacle(Obstacle(cause, Rung.REPLAY, is_certain=False))
 
     def _name(self) -> str:
         name = ", ".join([f"torchtitan {VERSION}", *self._parts.parallelisms])

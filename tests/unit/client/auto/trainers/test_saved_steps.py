@@ -13,7 +13,6 @@ from seamark._auto.trainers.own_checkpoints.framework_checkpoints import (
     newest_of_trainer,
     of_lightning,
     outdated_of_lightning,
-    remove_torn_random_state,
 )
 
 
@@ -37,14 +36,16 @@ def test_a_torn_checkpoint_that_a_script_has_found_is_left_out(tmp_path: Path) -
     assert {given: is_torn(given, tmp_path) for given in asked} == asked
 
 
-def test_only_a_torn_random_state_is_renamed(tmp_path: Path) -> None:
-    for rank in range(2):
-        torch.save({"cpu": torch.get_rng_state()}, tmp_path / f"rng_state_{rank}.pth")
-    torn = tmp_path / "rng_state_1.pth"
+def test_a_checkpoint_with_a_torn_random_state_is_left_out(tmp_path: Path) -> None:
+    for checkpoint in (tmp_path / "checkpoint-5", tmp_path / "checkpoint-10"):
+        checkpoint.mkdir()
+        (checkpoint / "trainer_state.json").write_text("{}")
+        for rank in range(2):
+            torch.save({"cpu": torch.get_rng_state()}, checkpoint / f"rng_state_{rank}.pth")
+    assert newest_of_trainer(tmp_path) == tmp_path / "checkpoint-10"
+    torn = tmp_path / "checkpoint-10" / "rng_state_1.pth"
     torn.write_bytes(torn.read_bytes()[:1000])
-    for rank in range(3):
-        remove_torn_random_state(tmp_path, rank)
-    assert sorted(path.name for path in tmp_path.iterdir()) == ["rng_state_0.pth", "rng_state_1.pth.damaged"]
+    assert newest_of_trainer(tmp_path) == tmp_path / "checkpoint-5"
 
 
 def test_checkpoints_of_lightning_are_in_the_order_of_their_steps(tmp_path: Path) -> None:
