@@ -25,12 +25,14 @@ from harness.lost_time_report import markdown_table
 from seamark._base.environment import MEMORY_FD, RESTART_ALL_EXIT_CODE
 from seamark._base.job_settings import ACCEPT_DIFFERENCE
 from seamark._base.system_calls import memfd_create
+from seamark._engine.fall_back import ending
 from seamark._worker.host.host_memory import MEMFD_NAME
 from training.noisy_models import BFLOAT16, FLOAT32, RECIPES, Batch, Noise, Recipe, train_step
 
 WARM_UP, INTERVAL = 300, 12
 """The steps before the first snapshot, and between two snapshots."""
 HOLD = "benchmark"
+RESUMES_AGAIN = "the run resumes again"
 
 
 class Stream(Dataset[Batch]):
@@ -120,6 +122,9 @@ def attempt(work: Callable[[], None], variables: dict[str, str], terminal: int) 
     """Runs in a new process, and writes to the file descriptor ``terminal``."""
     os.dup2(terminal, 2)
     os.environ.update(variables)
+    # The benchmark restarts an attempt as the daemons would.
+    ending.has_daemons = lambda: True
+    ending.PATIENCE = 0
     try:
         with contextlib.suppress(Failure):
             work()
@@ -173,6 +178,9 @@ def count_falls(name: str, rollbacks: int, repeated: int) -> Counter[str]:
         for title, way in WAYS.items():
             copy = copy_of(memory)
             has_fallen, text = run_attempt(partial(train, training, way, start, repeated), copy, may_fall=True)
+            if RESUMES_AGAIN in text:
+                has_fallen, text = run_attempt(partial(train, training, way, start, repeated), copy, may_fall=True)
+                click.echo(f"{name}, {title}: resumed twice from step {start}", err=True)
             os.close(copy)
             if not has_fallen and f"resumed from step {start}; checked {repeated} repeated step" not in text:
                 raise click.ClickException(f"the resume from step {start} was not checked:\n{text}")

@@ -65,6 +65,7 @@ class Facts(NamedTuple):
         can_resume_itself: whether the script's setup has looked for a checkpoint that its training has written.
         differs_after_edit: whether the resume has differed, and the user has changed the script or its variables.
         accepts_difference: whether the job has ``--accept-difference``.
+        avoided: the rungs from which a resume has ended in a repeated step. That may have had another cause.
     """
 
     failed: Collection[Rung] = ()
@@ -76,6 +77,7 @@ class Facts(NamedTuple):
     can_resume_itself: bool = False
     differs_after_edit: bool = False
     accepts_difference: bool = False
+    avoided: Collection[Rung] = ()
 
 
 def choose_rung(facts: Facts) -> Rung:
@@ -92,6 +94,7 @@ def choose_rung(facts: Facts) -> Rung:
     }
     highest = max((each.rung for each in facts.obstacles if each.is_certain), default=Rung.SNAPSHOT)
     rungs = [rung for rung in is_possible if is_possible[rung] and rung >= highest and rung not in facts.failed]
+    rungs = [rung for rung in rungs if rung not in facts.avoided] or rungs
     if len(rungs) > 1 and facts.replayed_seconds + facts.seconds >= LONGEST_REPLAY:
         # With replays alone, a run that is preempted often would never end.
         rungs = [rung for rung in rungs if rung is not Rung.REPLAY]
@@ -105,6 +108,8 @@ def why_not_snapshot(facts: Facts) -> str:
     certain = [each for each in facts.obstacles if each.is_certain]
     if facts.failed and not certain:
         return "an earlier resume of this run has differed from its first pass"
+    if facts.avoided and not certain:
+        return "an earlier resume of this run has ended in a repeated step"
     return _lack(max(certain or facts.obstacles, key=lambda each: each.rung))
 
 

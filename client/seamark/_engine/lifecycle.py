@@ -46,7 +46,7 @@ from seamark._state.tracked_state import TrackedState
 from seamark._worker.activity.steps import STEPS, timed
 from seamark._worker.activity.updates import UPDATES
 from seamark._worker.errors.hook_errors import Unsupported, contained, has_failed
-from seamark._worker.errors.training_errors import LatestTraining, begin_training
+from seamark._worker.errors.training_errors import LatestTraining, begin_training, judge_end_with
 
 UNEVEN = "a loop has ended on some ranks while the others are still training"
 
@@ -386,6 +386,8 @@ class Lifecycle:
             RestartAbort: a saved state has not been loaded yet, so training would start again and overwrite it.
         """
         assert self._on_give_up is not None
+        # Later steps are not counted.
+        judge_end_with(None)
         self._report(LoopEvent.GAVE_UP)
         if self.phase is LoopPhase.REFUSED:
             with explained():

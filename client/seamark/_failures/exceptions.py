@@ -22,6 +22,10 @@ _NAMES: dict[str, Kind] = {
     "builtins.TimeoutError": "timeout",
     "builtins.ConnectionError": "transient",
 }
+_WITHOUT_ERRNO = re.compile(
+    r"DataLoader worker \(pid|PytorchStreamWriter failed|unexpected pos \d|No space left|quota exceeded"
+)
+"""Matches the errors by which torch and safetensors report a killed worker or a full disk."""
 _mapped: dict[type[BaseException], Kind] = {}
 
 
@@ -75,6 +79,17 @@ def kind_of(error: BaseException) -> Kind | Literal[""]:
         The kind, or "" if no rule matches.
     """
     return next((kind for cause in causes(error) if (kind := _own_kind(cause))), "")
+
+
+def is_of_machine(error: BaseException) -> bool:
+    """Returns whether memory, a disk, a device, the network or another process has caused an exception."""
+    for cause in causes(error):
+        # A file may be missing, or be there already, because of what the script has done.
+        if isinstance(cause, OSError) and not isinstance(cause, FileNotFoundError | FileExistsError):
+            return True
+        if _own_kind(cause) or _WITHOUT_ERRNO.search(str(cause)[:MESSAGE_LIMIT]):
+            return True
+    return False
 
 
 def causes(error: BaseException) -> Iterator[BaseException]:

@@ -16,7 +16,8 @@ from seamark._objects.store import BucketUnreachableError
 def report_if_outage(error: BaseException, earlier_state: str = "") -> None:
     """Reports the exception that ends the script, if it comes from an outage or a training has begun. It never raises.
 
-    The fork server looks this function up by name.
+    If a wrong resume has caused the exception, the job falls back instead. The fork server looks this function up by
+    name.
 
     ``earlier_state`` is the run's directory, if an earlier job has saved a state there.
     """
@@ -32,5 +33,7 @@ def report_if_outage(error: BaseException, earlier_state: str = "") -> None:
             from seamark._worker.connection.notices import report_outage
 
             report_outage(cause, earlier_state)
-        elif is_failure and (training_errors := sys.modules.get("seamark._worker.errors.training_errors")):
-            training_errors.report_training_error(error)
+        elif training_errors := sys.modules.get("seamark._worker.errors.training_errors"):
+            training_errors.judge_end(error)
+            if is_failure:
+                training_errors.report_training_error(error)

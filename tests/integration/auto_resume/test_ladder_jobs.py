@@ -61,3 +61,20 @@ def test_a_fall_needs_none_of_the_restarts_and_is_told_once(tmp_path, kind, opti
     assert "warning" not in terminal
     assert [check["verdict"]["rung"] for check in run.why()["checks"]] == ["replay"]
     torch.testing.assert_close(torch.load(tmp_path / "weight"), undisturbed_weight())
+
+
+@pytest.mark.parametrize(
+    ("scale", "rungs"),
+    [
+        ("1 + libc.lrand48() / 2**42", ["same", "replay"]),
+        ("1 / ((libc.lrand48() == 89400484) == (step == 0))", ["lower", "replay"]),
+    ],
+    ids=["a slight difference", "an exception"],
+)
+def test_one_rank_shows_in_a_second_resume_that_the_first_was_wrong(tmp_path, scale, rungs):
+    (script := tmp_path / "train.py").write_text(SCRIPT.replace("libc.lrand48() / 2**30", scale))
+    with standalone(tmp_path, "--auto-resume", "--nproc-per-node", "2", script=script) as run:
+        assert run.finish(300) == 0, run.text() + run.logs()
+        terminal = run.text()
+    verdicts = [check["verdict"] for check in run.why()["checks"]]
+    assert [verdict["rung"] for verdict in verdicts if verdict.get("rung")] == rungs, terminal

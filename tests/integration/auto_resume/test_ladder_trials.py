@@ -1,9 +1,11 @@
 """A resume that is wrong falls back, until one is right or the job stops. One rank, without daemons."""
 
+import shutil
 from pathlib import Path
 
 import pytest
 
+from seamark._base.environment import CHECKPOINT_DIR
 from seamark._base.environment import RESTART_ALL_EXIT_CODE as FELL
 from seamark._base.ladder import FALLS_BACK, Rung
 from support.trials import ABORTED, KILLED, read, tree
@@ -168,6 +170,36 @@ def test_the_script_does_not_resume_from_what_a_wrong_resume_has_saved(trial, ou
     plain = out.with_name("plain")
     assert [trial(plain, script, kill_at=at, resumes=False) for at in (2 * 18, 0)] == [KILLED, 0]
     assert read(out, "result") == read(plain, "result")
+
+
+def test_a_kill_before_the_verdict_leaves_no_wrong_checkpoint_either(trial, out, script):
+    kills = "if os.path.exists('../kill') and epoch == 2: os.kill(os.getpid(), 9)"
+    write(script, OWN_RESUME, end=f"{SAVE}\n        {kills}")
+    assert trial(out, script, kill_at=2 * 18) == KILLED
+    (kill := out.with_name("kill")).touch()
+    assert trial(out, script) == KILLED
+    kill.unlink()
+    assert [trial(out, script), trial(out, script)] == [FELL, 0], read(out)
+    plain = out.with_name("plain")
+    assert [trial(plain, script, kill_at=at, resumes=False) for at in (2 * 18, 0)] == [KILLED, 0]
+    assert read(out, "result") == read(plain, "result")
+
+
+def test_a_new_job_on_an_empty_machine_falls_and_the_next_one_remembers(trial, out, script):
+    write(script, end=SAVE, step="open(f'sample-{loss:.6f}.bin', 'wb').write(bytes(100))")
+    variables = {CHECKPOINT_DIR: str(out.with_name("shared")), "SEAMARK_SAVE_EVERY": "0"}
+
+    def job(*kills: int) -> list[int]:
+        shutil.rmtree(out, ignore_errors=True)
+        return [trial(out, script, kill_at=at, variables=variables) for at in kills]
+
+    assert job(AFTER_STEP_15) == [KILLED]
+    assert trial(out, script, ends_job=True) == 0
+    assert job(0) == [FELL], read(out)
+    assert trial(out, script, ends_job=True) == 0
+    assert job(0, 0) == [FELL, 0], read(out)
+    assert falls(out) == [Rung.ANCHOR, Rung.REPLAY]
+    check_like_plain_python(trial, out, script)
 
 
 def test_the_last_rung_keeps_the_state_for_the_option(trial, out, script):

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from seamark._base.environment import RESTART_ALL_EXIT_CODE
 from support.proofs import size
 from support.trials import ABORTED, KILLED, SCRIPT, SCRIPTS, leave_on_disk, notes, read
 
@@ -43,18 +44,20 @@ def test_kills_at_random_moments_leave_the_result_of_the_plain_script(trial, tmp
         assert not list(out.glob("_seamark*"))
 
 
-@pytest.mark.parametrize(
-    ("shape", "kill_at", "before", "after"),
-    [
-        ("batches_from_a_queue", 12, "", "Snapshots may not cover: batches"),
-        ("hidden_counter", 12, "", "warning: the resumed run differs from step 5 on: loss"),
-    ],
-)
-def test_what_cannot_be_restored_is_said(trial, tmp_path: Path, shape, kill_at, before, after) -> None:
-    assert trial(tmp_path, *command_of(shape), kill_at=kill_at) == KILLED
-    assert before in read(tmp_path)
-    assert trial(tmp_path, *command_of(shape), variables={"SEAMARK_ACCEPT_DIFFERENCE": "1"}) == 0
-    assert after in read(tmp_path)
+def test_what_cannot_be_restored_is_said(trial, tmp_path: Path) -> None:
+    command = command_of("batches_from_a_queue")
+    assert trial(tmp_path, *command, kill_at=12) == KILLED
+    assert trial(tmp_path, *command, variables={"SEAMARK_ACCEPT_DIFFERENCE": "1"}) == 0
+    assert "Snapshots may not cover: batches" in read(tmp_path)
+
+
+def test_hidden_state_that_a_normalization_shrinks_is_found(trial, tmp_path: Path) -> None:
+    command = command_of("hidden_counter")
+    assert trial(plain := tmp_path / "plain", *command, resumes=False) == 0
+    codes = [trial(tmp_path, *command, kill_at=at, restarts_freely=True) for at in (12, 0, 0, 0)]
+    assert codes == [KILLED, RESTART_ALL_EXIT_CODE, RESTART_ALL_EXIT_CODE, 0], read(tmp_path)
+    assert "the resumed run differs from step 5 on: loss" in read(tmp_path)
+    assert read(tmp_path, "result") == read(plain, "result")
 
 
 def test_a_loop_over_callbacks_that_save_is_no_training(trial, tmp_path: Path, script: Path) -> None:

@@ -26,6 +26,8 @@ def without_gpus(monkeypatch) -> None:
 
 def failed_job(home: Path, loop: str, fault: str, *options: str) -> tuple[str, dict[str, str]]:
     """Returns the terminal's text and the environment of a job that fails."""
+    # Otherwise these short runs would be replayed.
+    options = (*options, "--accept-difference")
     options = (*options, *(() if loop == "track" else ("--auto-resume",)), *(PRELOAD if loop == "trainer" else ()))
     script = {"script": PROGRAMS / "trapped.py", "arguments": (loop, fault), "prefix": ("env", "--chdir", str(home))}
     with standalone(home, "--nproc-per-node", "2", *options, **script) as run:

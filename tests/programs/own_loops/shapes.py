@@ -295,7 +295,7 @@ def hidden_counter():
     hidden.count = 0
     for _ in range(12):
         hidden.count += 1
-        update(optimizer, model(torch.randn(4, 4)).square().mean() * hidden.count)
+        update(optimizer, model(torch.randn(4, 4) * hidden.count).square().mean())
     finish(model)
 
 

@@ -25,6 +25,7 @@ import seamark._tracking.tracked  # noqa: F401 - as a keeper does
 from seamark._base.environment import AUTO_RESUME, GENERATION, MEMORY_FD
 from seamark._base.system_calls import memfd_create
 from seamark._engine import pacing
+from seamark._engine.fall_back import ending
 from seamark._storage.last_save import save_all
 from seamark._worker.host.host_memory import MEMFD_NAME, host_memory
 
@@ -49,13 +50,19 @@ def count_moments(kill_at):
     )
 
 
-def attempt(directory, command, resumes=True, kill_at=0, variables=None, ends_job=False, rare=False):
+def attempt(
+    directory, command, resumes=True, kill_at=0, variables=None, ends_job=False, rare=False, restarts_freely=False
+):
     os.setpgid(0, 0)
     os.chdir(directory)
     os.environ["SEAMARK_MAX_OVERHEAD"] = "auto" if rare else "none"
     os.environ.update({"XDG_CACHE_HOME": f"{directory}/../cache", **(variables or {})})
     if rare:
         pacing.CREDIT = 0.0
+    if restarts_freely:
+        # The test restarts the script, as the daemons would.
+        ending.has_daemons = lambda: True
+        ending.PATIENCE = 0
     for number in (1, 2):
         os.dup2(os.open("terminal", os.O_WRONLY | os.O_APPEND | os.O_CREAT), number)
     if ends_job:

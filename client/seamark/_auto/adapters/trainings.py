@@ -16,6 +16,7 @@ from seamark._auto.adapters.one_name import paths_in_script, rename_in_script
 from seamark._auto.adapters.same_code import FAILED, check_code
 from seamark._auto.adapters.trainer_record import TrainerRecord, chosen_directory
 from seamark._auto.files import spelling
+from seamark._auto.files.provisional import ProvisionalFiles
 from seamark._auto.hooks import compiling, loggers
 from seamark._auto.phases import stage_of_loop
 from seamark._auto.record import directory, finished, names
@@ -214,13 +215,10 @@ class RecordedTraining(TrainerRecord):
         """Names the files and variables that the user has changed since an earlier job saved its state."""
         return edits_since(self._script, self._event.number, saved_at)
 
-    def take_back_attempt(self) -> None:
-        """Takes back what the steps of this attempt have done to the script's files."""
-        self._script.outputs.provisional.take_back()
-
-    def confirm_attempt(self) -> None:
-        """Notes that the resume stands, so that `take_back_attempt` will not be called."""
-        self._script.outputs.provisional.end()
+    @property
+    def attempt_files(self) -> ProvisionalFiles:
+        """The files that this attempt's repeated steps change."""
+        return self._script.outputs.provisional
 
     def leave_to_script(self) -> None:
         """Has later attempts show the script its own checkpoints, and restore nothing."""
@@ -309,9 +307,11 @@ class RecordedTraining(TrainerRecord):
         """Ends the replay if this is the run's latest training loop. Call it when the loop's state is restored."""
         script = self._script
         number = self._event.number
+        # An earlier loop may have been left before its verdict.
+        self.attempt_files.end()
         if not self.is_last_saved:
             script.repeat_steps(saved or {})
-            self._begin_provisional_steps()
+            self._begin_provisional_steps(saved)
             return
         if script.travel and (self._is_of_parent or (saved is None and not number)):
             script.travel.start_over()
@@ -323,7 +323,7 @@ class RecordedTraining(TrainerRecord):
             script.resume(saved, number, step, is_of_parent=self._is_of_parent)
             if not self._is_of_parent:
                 loggers.name_new_runs()
-            self._begin_provisional_steps()
+        self._begin_provisional_steps(saved)
         if self._leads_host:
             self.note(RESUMED, step)
         if saved is None and number == own_rank() == 0:
@@ -335,9 +335,9 @@ class RecordedTraining(TrainerRecord):
                     _name_finished(f"{os.path.dirname(script.directory)}/{script.identity}")
                 _name_unused(directory.unused_states(script.directory, [script.record.program], script.record.roots))
 
-    def _begin_provisional_steps(self) -> None:
-        if self._can_fall:
-            self._script.outputs.provisional.begin()
+    def _begin_provisional_steps(self, saved: Metadata | None) -> None:
+        taken_at = saved.get("taken_at", 0.0) if saved and self._can_fall else None
+        self.attempt_files.begin(self._event.number, taken_at)
 
     def _of_trainer(self, of_run: str, number: int, name: str, chosen: str) -> str:
         """Returns the directory for a trainer's state. ``chosen`` is the one that the user has named, if any."""

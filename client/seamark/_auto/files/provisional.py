@@ -1,20 +1,30 @@
-"""Keeps the files that the steps of a provisional resume change, so that a wrong resume leaves none of its own."""
+"""Keeps the files that the steps of a provisional resume change, so that a wrong resume leaves none of its own.
+
+The ranks of a host share one folder, which outlasts their processes. So any rank can take back the files of all, and
+also those of an earlier resume from the same state that was killed before its verdict. The folder's journal has a JSON
+line for each file: its path, and the name of its kept version, or null if it is new. A path's first line counts.
+"""
 
 from __future__ import annotations
 
 import contextlib
+import fcntl
+import json
 import os
 import shutil
-from collections.abc import Callable
+import socket
+from collections.abc import Callable, Iterable
 from pathlib import Path
 
 from seamark._auto.record.events import RunRecord
-from seamark._auto.record.names import DIRECTORY
+from seamark._auto.record.names import DIRECTORY, checksum
 from seamark._base import files
+
+JOURNAL = "journal"
 
 
 class ProvisionalFiles:
-    """The versions that the script's files had before this rank's repeated steps changed them.
+    """The versions that the script's files had before the repeated steps changed them.
 
     Logs are left alone, because each resume cuts them. If the disk has no room for a version, the file stays changed.
 
@@ -27,25 +37,33 @@ class ProvisionalFiles:
         self._is_log = is_log
         self._folder: Path | None = None
         """Where the versions are kept; None unless a resume is provisional."""
-        self._kept: dict[str, Path] = {}
-        self._new: set[str] = set()
+        self._known: set[str] = set()
+        """The paths that this process has added to the journal."""
 
-    def begin(self) -> None:
-        """Starts keeping versions. Call it when the state is restored."""
+    def begin(self, loop: int, taken_at: float | None) -> None:
+        """Notes that the training ``loop`` continues from the state that was ``taken_at`` this time.
+
+        Without a time, no fall can follow, and no versions are kept.
+        """
         record = self._record
-        # A run in a bucket has no directory on this host.
-        parent = next(iter(record.local_places), record.absolute("."))
-        self._folder = Path(parent, f"{DIRECTORY}.provisional-{record.rank}")
-        shutil.rmtree(self._folder, ignore_errors=True)
+        # A run in a bucket has no directory on this host, and may share the working directory with other runs.
+        parent = Path(next(iter(record.local_places), record.absolute(".")))
+        owner = checksum((socket.gethostname(), record.places[:1], loop))
+        prefix = f"{DIRECTORY}.provisional-{owner:08x}-"
+        if taken_at is not None:
+            self._folder = parent / f"{prefix}{checksum(taken_at):08x}"
+        for folder in parent.glob(f"{prefix}*"):
+            if folder != self._folder:
+                shutil.rmtree(folder, ignore_errors=True)
 
     def before_write(self, path: str) -> None:
         """Notes that the script is about to create ``path``, or to write it in place."""
-        if self._folder is None or path in self._new:
+        if self._folder is None or path in self._known:
             return
         if os.path.lexists(path):
             self._keep(path, may_link=False)
-        elif path not in self._kept:
-            self._new.add(path)
+        else:
+            self._note(path, None)
 
     def before_leaving(self, path: str) -> None:
         """Notes that the script is about to remove, rename or replace ``path``, which may be a directory."""
@@ -58,36 +76,64 @@ class ProvisionalFiles:
 
     def _keep(self, path: str, *, may_link: bool) -> None:
         assert self._folder is not None
-        is_known = path in self._kept or path in self._new
-        if is_known or self._is_log(path) or os.path.islink(path) or not os.path.isfile(path):
+        if path in self._known or self._is_log(path) or os.path.islink(path) or not os.path.isfile(path):
             return
-        kept = self._folder / str(len(self._kept))
+        kept = self._folder / os.urandom(8).hex()
         with contextlib.suppress(OSError):
             self._folder.mkdir(exist_ok=True)
             if not (may_link and _link(path, kept)):
                 files.create(kept, Path(path), sync=False)
                 shutil.copystat(path, kept)
-            self._kept[path] = kept
+            self._note(path, kept.name)
+
+    def _note(self, path: str, version: str | None) -> None:
+        assert self._folder is not None
+        self._known.add(path)
+        line = json.dumps([self._record.portable(path), version])
+        with contextlib.suppress(OSError):
+            self._folder.mkdir(exist_ok=True)
+            with open(self._folder / JOURNAL, "a") as journal:
+                journal.write(f"{line}\n")
 
     def take_back(self) -> None:
         """Removes the files that the repeated steps have created, and gives the others their versions back."""
-        for path in sorted(self._new, reverse=True):
+        if (folder := self._folder) is None:
+            return
+        with contextlib.suppress(OSError), open(folder / JOURNAL, "r+") as journal:
+            # Some network file systems have no locks.
+            with contextlib.suppress(OSError):
+                fcntl.flock(journal, fcntl.LOCK_EX)
+            self._put_back(folder, self._versions_in(journal))
+            journal.truncate(0)
+        self.end()
+
+    def _versions_in(self, lines: Iterable[str]) -> dict[str, str | None]:
+        versions: dict[str, str | None] = {}
+        for line in lines:
+            # A full disk may have cut a line off.
+            with contextlib.suppress(ValueError):
+                path, version = json.loads(line)
+                versions.setdefault(self._record.absolute(path), version)
+        return versions
+
+    def _put_back(self, folder: Path, versions: dict[str, str | None]) -> None:
+        new = [path for path, version in versions.items() if version is None]
+        for path in sorted(new, reverse=True):
             with contextlib.suppress(OSError):
                 # A folder that is not empty has files of others.
                 (os.rmdir if os.path.isdir(path) and not os.path.islink(path) else os.unlink)(path)
-        for path, kept in self._kept.items():
+        for path, version in versions.items():
             with contextlib.suppress(OSError):
-                os.makedirs(os.path.dirname(path), exist_ok=True)
-                shutil.move(kept, path)
-        self.end()
+                if version:
+                    os.makedirs(os.path.dirname(path), exist_ok=True)
+                    shutil.move(folder / version, path)
 
     def end(self) -> None:
         """Drops the versions, and keeps no further ones."""
         if self._folder:
             shutil.rmtree(self._folder, ignore_errors=True)
         self._folder = None
-        self._kept = {}
-        self._new = set()
+        self._known = set()
 
 
 def _link(path: str, kept: Path) -> bool:

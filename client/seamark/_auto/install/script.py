@@ -52,6 +52,8 @@ def running_script(command: Sequence[str]) -> Iterator[None]:
             if run.trainings or run.saved or COMMAND in os.environ or not launched.is_below_launcher():
                 _report_if_outage(run, error)
             raise
+        if run.trainings:
+            _report_if_outage(run, error)
     if code := run.exit_code():
         sys.exit(code)
     run.end_script()

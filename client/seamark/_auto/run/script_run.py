@@ -599,6 +599,7 @@ class ScriptRun:
             if self.is_left_to_script and not launched.own_rank():
                 self._remove_unused_states()
             return
+        self.outputs.provisional.end()
         self.outputs.finish(is_last_rank=False)
         self._cancel_save()
         if self.ending.is_kept:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 import math
 import time
-from typing import NamedTuple, NoReturn
+from typing import NamedTuple, NoReturn, Protocol
 
 from msgspec.structs import replace
 
@@ -28,9 +28,11 @@ from seamark._base.ladder import (
 )
 from seamark._base.shown_paths import shown_path
 from seamark._engine.fall_back import ending
-from seamark._engine.fall_back.history import Entry, Failed, History, Replayed, Told
+from seamark._engine.fall_back.early_end import EarlyEnd, Progress
+from seamark._engine.fall_back.history import Doubted, Entry, Failed, History, Replayed, Told
 from seamark._engine.fall_back.history import Found as FoundObstacle
 from seamark._engine.pacing import NEVER, Failures
+from seamark._engine.resume_check.doubts import Doubt
 from seamark._engine.snapshots import Snapshots
 from seamark._engine.trainings import OpenTraining
 from seamark._protocol.messages import DIFFERS, FELL_BACK, ResumeVerdict
@@ -43,12 +45,31 @@ from seamark._storage.interface import Found, Template
 from seamark._torch.group import barrier, gather, own_rank, world_size
 from seamark._worker.activity.steps import STEPS
 from seamark._worker.connection.notices import report_verdict, some, tell_user
+from seamark._worker.host.host_memory import Area
 
 BEHIND, UNJUDGED = "the run is behind its newest state", "the verdict is not known yet"
 """The reasons for which a resume is provisional, in ``Snapshots.holds``."""
 UNMEASURED = "an edit may have changed the samples of a step"
 ANNOUNCED = "announced fall"
 """The area in the host's memory with the rung that the last attempt has fallen to, and has told the user of."""
+
+
+class AttemptFiles(Protocol):
+    """What the steps of a provisional resume have done to the script's files."""
+
+    def take_back(self) -> None:
+        """Takes it back."""
+
+    def end(self) -> None:
+        """Notes that the resume stands."""
+
+
+class _NoFiles:
+    def take_back(self) -> None:
+        pass
+
+    def end(self) -> None:
+        pass
 
 
 class ScriptSide:
@@ -73,11 +94,10 @@ class ScriptSide:
         """Names the files and variables that the user has changed since an earlier job saved its state."""
         return []
 
-    def take_back_attempt(self) -> None:
-        """Takes back what the steps of this attempt have done to the script's files."""
-
-    def confirm_attempt(self) -> None:
-        """Notes that the resume stands, so that `take_back_attempt` will not be called."""
+    @property
+    def attempt_files(self) -> AttemptFiles:
+        """The files that this attempt's repeated steps change."""
+        return _NoFiles()
 
     def leave_to_script(self) -> None:
         """Has later attempts show the script its own checkpoints, and restore nothing."""
@@ -106,6 +126,7 @@ class Descent:
         rung: how this attempt continues, after `choose`.
         newest_step: the step of the newest state; 0 without one.
         follows_fall: whether the last attempt has ended in a fall, and not in a failure.
+        is_noisy: whether two earlier resumes from one state have computed different values.
     """
 
     def __init__(
@@ -120,6 +141,8 @@ class Descent:
     ) -> None:
         self._snapshots = snapshots
         self._script = script
+        self._files = script.attempt_files
+        self._job = training.job
         self._loaded_step = loaded_step
         saved = metadata(newest.state) if newest and isinstance(newest.state, dict) else Metadata()
         directory = training.directory and urls.absolute(training.directory)
@@ -133,6 +156,10 @@ class Descent:
         told = self._exchange(seconds, saved.get("taken_at", 0.0), has_state=newest is not None)
         self._announced = max(each.announced for each in told)
         self.follows_fall = bool(self._announced)
+        self._earlier_doubts = self._history.doubts
+        self.is_noisy = self._history.is_noisy
+        self._finished = 0
+        """The steps that the last attempt has finished, as far as the hosts remember."""
         self._own_checkpoint = max(each.own_checkpoint for each in told)
         self._edits = list(dict.fromkeys(edit for each in told for edit in each.edits))
         self._seconds = told[0].seconds
@@ -156,7 +183,7 @@ class Descent:
         told: list[_Knowledge] = gather(own)
         history.entries = set().union(*(each.entries for each in told))
         if announced:
-            self._announce(b"")
+            _announce(self._announcement, b"")
         return told
 
     def _facts(self) -> Facts:
@@ -173,6 +200,7 @@ class Descent:
             replayed_seconds=history.replayed_seconds,
             can_resume_itself=bool(self._own_checkpoint) or has_moved_on,
             accepts_difference=ACCEPT_DIFFERENCE.read(),
+            avoided=history.avoided,
         )
 
     # --- the start of the attempt --------------------------------------------------------------------------
@@ -220,8 +248,10 @@ class Descent:
         """
         history = self._history
         self._step = step
-        wants_anchors = any(each.rung is Rung.ANCHOR for each in history.obstacles) or Rung.SNAPSHOT in history.failed
-        self._snapshots.anchors.is_needed = wants_anchors and Rung.ANCHOR not in history.failed
+        self._finished = self._snapshots.failed_step
+        failed = history.failed | history.avoided
+        wants_anchors = any(each.rung is Rung.ANCHOR for each in history.obstacles) or Rung.SNAPSHOT in failed
+        self._snapshots.anchors.is_needed = wants_anchors and Rung.ANCHOR not in failed
         if is_of_parent:
             origin, seconds = None, 0.0
         elif saved is not None:
@@ -310,10 +340,65 @@ class Descent:
         if step > self._step + 1:
             self._plan_snapshot(step)
 
-    def confirm(self) -> None:
-        """Notes that the run trains on after its verdict."""
+    def confirm(self, *, is_final: bool) -> None:
+        """Notes that the run goes on after its verdict. Unless that ``is_final``, its files may still be taken back."""
         self._snapshots.holds.discard(UNJUDGED)
-        self._script.confirm_attempt()
+        if is_final:
+            self._files.end()
+
+    @property
+    def is_edited(self) -> bool:
+        """Whether the user has changed the script or its variables since the state was saved."""
+        return bool(self._edits)
+
+    def settle(self, verdict: ResumeVerdict, doubt: Doubt, *, is_together: bool) -> ResumeVerdict:
+        """Returns ``verdict``, or the difference that ``doubt`` has if a second resume shows that it is no noise.
+
+        If this is the first resume, the job may restart to get the second one.
+        """
+        history = self._history
+        if not doubt.bits or self.is_noisy:
+            return verdict
+        judges = "all ranks" if is_together or world_size() == 1 else f"rank {own_rank()}"
+        # The next job may have other edits.
+        occasion = f"step {self._step}, {judges}, {self._job if self._edits else 'no edit'}"
+        entry = Doubted(history.run, occasion, doubt.bits)
+        if any(each.occasion == occasion for each in self._earlier_doubts):
+            history.add(entry, is_together=is_together)
+            return doubt.difference if doubt.difference and not history.is_noisy else verdict
+        if doubt.difference is None:
+            return verdict
+        if ending.has_daemons() and history.add(entry, is_together=is_together):
+            self._files.take_back()
+            text = (
+                f"step {doubt.difference.differs_at} differs slightly, so the run resumes again to see if that is noise"
+            )
+            again = replace(verdict, text=text, rung="same", restarts=True)
+            self._restart(again, self.rung, is_together=is_together, can_raise=False)
+        # Few kernels of a forward pass are noisy, and a mixture of two experiments is worse than a stop.
+        return doubt.difference if self._edits and doubt.is_of_loss else verdict
+
+    def watch_end(self, recorded: Progress) -> EarlyEnd | None:
+        """Returns the judge of a script that ends in a repeated step; None if no fall can follow.
+
+        ``recorded`` is how far the trace shows the first pass to have come.
+        """
+        # An edit is the likelier cause of an exception.
+        if not self.can_fall or self._edits:
+            return None
+        files = self._files
+        announcement = self._announcement
+
+        def before_restart() -> None:
+            files.take_back()
+            _announce(announcement, b"unknown")
+
+        reached = max(recorded, Progress(self.newest_step), Progress(self._finished))
+        return EarlyEnd(self._history, self._facts(), self._rungs_of_state(), self._step, reached, before_restart)
+
+    def _rungs_of_state(self) -> set[Rung]:
+        """Returns the rungs that are wrong if this resume is."""
+        return {Rung.SNAPSHOT, Rung.ANCHOR} if self._step == self._anchor_step else {Rung.SNAPSHOT}
 
     @property
     def is_unjudged(self) -> bool:
@@ -333,12 +418,12 @@ class Descent:
             can_raise: whether an exception would reach the script.
         """
         history = self._history
-        self._script.take_back_attempt()
+        self._files.take_back()
         facts = self._facts()._replace(differs_after_edit=bool(self._edits))
         # The edit may be the only cause, and the user may undo it.
         if not self._edits:
-            failed = [Rung.SNAPSHOT, Rung.ANCHOR] if self._step == self._anchor_step else [Rung.SNAPSHOT]
-            stored = [history.add(Failed(history.run, rung)) for rung in failed]
+            failed = sorted(self._rungs_of_state())
+            stored = [history.add(Failed(history.run, rung), is_together=is_together) for rung in failed]
             # A restart that knows nothing of this fall would resume in the same way, for ever.
             facts = self._facts()._replace(failed=history.failed if all(stored) else set(Rung))
         rung = choose_rung(facts)
@@ -364,7 +449,7 @@ class Descent:
 
         def compare(present: StepSize | None) -> None:
             if RESIZING.sizes and present and present.samples != former.samples:
-                self._script.take_back_attempt()
+                self._files.take_back()
                 cause = f"a step takes another number of samples ({former.samples} before, {present.samples} now)"
                 facts = self._facts()._replace(differs_after_edit=True)
                 ending.stop(self._reason_to_stop(cause, facts), can_raise=False)
@@ -389,16 +474,11 @@ class Descent:
     def _restart(self, fall: ResumeVerdict, rung: Rung, *, is_together: bool, can_raise: bool) -> NoReturn:
         if rung is Rung.OWN_RESUME and self._own_checkpoint:
             self._script.leave_to_script()
-        self._announce(b"%d" % rung)
+        _announce(self._announcement, b"%d" % rung)
         if is_together:
             # The report ends all ranks, so each must have stored its notes.
             barrier()
         ending.restart(replace(fall, restarts=True), reports=own_rank() == 0 or not is_together, can_raise=can_raise)
-
-    def _announce(self, rung: bytes) -> None:
-        with contextlib.suppress(OSError):
-            if self._announcement:
-                self._announcement.write_header(rung)
 
     def _step_of(self, rung: Rung) -> int:
         return self._anchor_step if rung is Rung.ANCHOR and self._anchor_step else self._loaded_step
@@ -424,6 +504,12 @@ class Descent:
             f"The state of step {self.newest_step} is kept. To continue from it nevertheless, add --accept-difference, "
             f"or set {ACCEPT_DIFFERENCE}=1"
         )
+
+
+def _announce(area: Area | None, rung: bytes) -> None:
+    with contextlib.suppress(OSError):
+        if area:
+            area.write_header(rung)
 
 
 def _progress_of(saved: Metadata) -> tuple[int | None, float]:

@@ -27,10 +27,10 @@ def restart(fall: ResumeVerdict, *, reports: bool, can_raise: bool) -> NoReturn:
     _flush()
     if reports:
         report_verdict(fall)
-    if reports and not _has_daemons():
+    if reports and not has_daemons():
         print_line("the script has to start again for that. If its launcher does not restart it, run it again")
     deadline = time.monotonic() + PATIENCE
-    while _has_daemons() and not has_sigterm() and time.monotonic() < deadline:
+    while has_daemons() and not has_sigterm() and time.monotonic() < deadline:
         time.sleep(0.05)
     code = EXIT_CODE if has_sigterm() else RESTART_ALL_EXIT_CODE
     if can_raise and _wants_exception():
@@ -51,7 +51,8 @@ def _exit(code: int) -> NoReturn:
     os._exit(code)
 
 
-def _has_daemons() -> bool:
+def has_daemons() -> bool:
+    """Returns whether `restart` is sure to be followed by another attempt, and counts toward no limit."""
     return ADDRESS in os.environ and ALONE not in os.environ
 
 

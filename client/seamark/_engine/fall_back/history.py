@@ -1,4 +1,4 @@
-"""Stores what a run has learned about its resumes: the rungs that have failed, its obstacles and its replays.
+"""Stores what a run has learned about its resumes: the rungs that have failed, its obstacles, replays and noise.
 
 Entries are only ever added, so any rank may write one at any time, and the ranks agree by uniting what they find. Each
 entry is a line in the host's memory, and the JSON file ``seamark-traces/ladder-CHECKSUM`` beside the checkpoints. It is
@@ -8,6 +8,7 @@ a stored format.
 from __future__ import annotations
 
 import contextlib
+import itertools
 import os
 import zlib
 from collections.abc import Iterable
@@ -18,6 +19,7 @@ from seamark._base.ladder import Obstacle, Rung
 from seamark._base.urls import is_url
 from seamark._objects.locations import any_store
 from seamark._storage.traces import FOLDER, PATIENCE
+from seamark._torch.group import gather, own_rank
 from seamark._worker.host.host_memory import HostMemory
 
 AREA = "ladder"
@@ -55,7 +57,32 @@ class Replayed(Entry, frozen=True):
     seconds: float
 
 
-_DECODER = msgspec.json.Decoder(Failed | Found | Told | Replayed)
+class Raised(Entry, frozen=True):
+    """Records that a resume has ended in a repeated ``step``. The ``event`` is the exception's type and line."""
+
+    step: int
+    event: str
+
+
+class Avoided(Entry, frozen=True):
+    """Records that resumes from this rung end in a repeated step."""
+
+    rung: Rung
+
+
+class Doubted(Entry, frozen=True):
+    """Records the ``bits`` of a resume, as in ``Doubt``. Without noise, those of one ``occasion`` agree."""
+
+    occasion: str
+    bits: tuple[tuple[str, int], ...]
+
+    def contradicts(self, other: Doubted) -> bool:
+        """Returns whether the two resumes should have computed the same value, and have not."""
+        known = dict(other.bits)
+        return self.occasion == other.occasion and any(known.get(name, own) != own for name, own in self.bits)
+
+
+_DECODER = msgspec.json.Decoder(Failed | Found | Told | Replayed | Raised | Avoided | Doubted)
 
 
 class History:
@@ -94,30 +121,58 @@ class History:
                 if entry.run == self.run:
                     self.entries = self.entries | {entry}
 
-    def add(self, entry: Entry) -> bool:
-        """Stores an entry unless it is known, and returns whether a later attempt can find it."""
-        self.read_memory()
-        if entry in self.entries:
-            return True
-        self.entries = self.entries | {entry}
-        text = msgspec.json.encode(entry)
-        is_stored = False
+    def add(self, entry: Entry, *, is_together: bool = False) -> bool:
+        """Stores an entry unless it is known, and returns whether a later attempt can find it.
+
+        With ``is_together``, all ranks add the same entry, and get the same answer.
+        """
+        if not is_together:
+            self.read_memory()
+        is_stored = entry in self.entries
+        if not is_stored:
+            self.entries = self.entries | {entry}
+            text = msgspec.json.encode(entry)
+            is_stored = self._write_memory(text)
+            # A bucket limits the rate of writes to one name.
+            if own_rank() == 0 or not is_together:
+                is_stored |= self._write_directory(text)
+        return any(gather(is_stored)) if is_together else is_stored
+
+    def _write_memory(self, text: bytes) -> bool:
         with contextlib.suppress(OSError):
             if self._area:
                 with self._area.locked():
                     self._area.append(text + b"\n")
-                is_stored = True
+                return True
+        return False
+
+    def _write_directory(self, text: bytes) -> bool:
         # The user may have deleted the directory.
         if is_url(self._directory) or os.path.isdir(self._directory):
             with contextlib.suppress(OSError):
                 any_store(self._directory, PATIENCE).put(f"{FOLDER}/{PREFIX}{zlib.crc32(text):08x}", text)
-                is_stored = True
-        return is_stored
+                return True
+        return False
 
     @property
     def failed(self) -> set[Rung]:
         """The rungs from which a resume has differed."""
         return {entry.rung for entry in self.entries if isinstance(entry, Failed)}
+
+    @property
+    def avoided(self) -> set[Rung]:
+        """The rungs from which resumes end in a repeated step."""
+        return {entry.rung for entry in self.entries if isinstance(entry, Avoided)}
+
+    @property
+    def doubts(self) -> list[Doubted]:
+        """The resumes whose bits are known."""
+        return [entry for entry in self.entries if isinstance(entry, Doubted)]
+
+    @property
+    def is_noisy(self) -> bool:
+        """Whether two resumes from one state have computed different values."""
+        return any(one.contradicts(other) for one, other in itertools.combinations(self.doubts, 2))
 
     @property
     def obstacles(self) -> list[Obstacle]:

@@ -10,6 +10,7 @@ losses         the pure rules that compare losses and gradients, and tell whethe
 differences    the pure rules that compare all else
 chances        the pure rules that find why a right run goes on as with another seed
 comparison     the pure rules that turn two passes into a verdict
+doubts         the pure rules for a difference that only a second resume can tell from noise
 check          chooses the steps to record, and lets the ranks agree on the verdict
 probe          after SIGTERM, lets the ranks run on until they have recorded a step
 """

@@ -30,6 +30,7 @@ class Circumstances(NamedTuple):
         has_generator: whether a model can generate text.
         has_engine: whether the process has loaded an inference engine, which samples with an RNG of its own.
         was_deterministic: as ``RankTrace.is_deterministic``.
+        presumes_determinism: whether to judge as if the kernels were known to repeat each bit, also on a GPU.
     """
 
     simulators: tuple[str, ...] = ()
@@ -38,6 +39,7 @@ class Circumstances(NamedTuple):
     has_generator: bool = False
     has_engine: bool = False
     was_deterministic: bool = False
+    presumes_determinism: bool = False
 
 
 def first_chance(first: Records, again: Records, resumed_from: int, known: Circumstances) -> Chance:

@@ -10,13 +10,16 @@ import math
 import threading
 import time
 import weakref
+from collections.abc import Mapping
 
 from seamark._base import urls
+from seamark._engine.fall_back.early_end import EarlyEnd, Progress
 from seamark._engine.pacing import NEVER
 from seamark._engine.resume_check.batch_window import BatchWindow, is_milestone
 from seamark._engine.resume_check.chances import Circumstances
 from seamark._engine.resume_check.circumstances import circumstances_of, is_other_machine, with_suspects
 from seamark._engine.resume_check.comparison import Finding, compare, loss_of, verdict_of, with_known_loss
+from seamark._engine.resume_check.doubts import Doubt, doubt_of
 from seamark._engine.resume_check.recorder import Recorder
 from seamark._engine.resume_check.stored_trace import StoredTrace
 from seamark._engine.training_run import TrainingRun
@@ -34,6 +37,7 @@ from seamark._worker.activity.steps import STEPS, timed
 from seamark._worker.connection.notices import report_losses, report_verdict
 from seamark._worker.errors.hook_errors import contained
 from seamark._worker.errors.suspects import SUSPECTS
+from seamark._worker.errors.training_errors import judge_end_with
 from seamark._worker.user_stops import is_job_interrupted
 
 FOLLOWED_STEPS = 16
@@ -82,6 +86,7 @@ class ResumeChecker:
         """The step before which all ranks have repeated all that they compare."""
         self._is_decided = False
         """Whether a vote has shown that the verdict need not wait for that step."""
+        self._early_end: EarlyEnd | None = None
         SUSPECTS.forget_restore()
         STEPS.is_traced = True
         forget_losses()
@@ -105,15 +110,24 @@ class ResumeChecker:
             last = run.guard.first_left_out(run.step)
             repeated = sorted(step for step in self._first if run.step <= step <= last)[:MOST_COMPARED]
             self._expected = repeated if any(self._first[step].is_of_step for step in repeated) else []
-            self._known = circumstances_of(self._state, was_deterministic=trace.is_deterministic)
+            was_deterministic = trace.is_deterministic and not run.descent.is_noisy
+            self._known = circumstances_of(self._state, was_deterministic=was_deterministic)
             SUSPECTS.is_other_machine = is_other_machine(trace.records)
             SUSPECTS.possible = tuple(dict.fromkeys((*trace.suspects, *SUSPECTS.possible)))
         if self._expected:
             self._why_not = "the loop has ended before a recorded step"
+        if self._is_same_training and not run.repeats_bad_step:
+            self._watch_end()
         self._verdict_step = max(gather(max(self._expected, default=run.step))) + 1
         run.descent.await_verdict(self._verdict_step)
         if self._source == "disk":
             self._trace.note_checkpoint(run.step)
+
+    def _watch_end(self) -> None:
+        with_loss = [step for step in self._expected if self._first[step].losses]
+        self._early_end = self._descent.watch_end(Progress(max(with_loss, default=-1), has_loss=True))
+        if self._early_end:
+            judge_end_with(self._early_end.judge)
 
     # --- in the training loop ------------------------------------------------------------------------------
 
@@ -133,10 +147,9 @@ class ResumeChecker:
     def _judge_together(self) -> None:
         if not self._is_pending:
             return
-        verdict = decide(self._final_finding(), self._verdict_of, None)
+        verdict, doubt = decide(self._final_findings(), lambda each: self._judged(dict(enumerate(each))), None)
         self._is_pending = False
-        if self._must_fall(verdict):
-            self._descent.fall(verdict, is_together=True, can_raise=True)
+        self._fall_if_wrong(verdict, doubt, is_together=True)
         if self._rank == 0:
             self._report(verdict)
         self._trace.note_verdict(verdict)
@@ -145,21 +158,34 @@ class ResumeChecker:
             self._records = earlier | self._records
             self._first = {}
             self._expected = []
-            self._descent.confirm()
+            self._descent.confirm(is_final=True)
             self._store()
 
-    def _final_finding(self) -> Finding:
+    def _final_findings(self) -> tuple[Finding, Finding]:
+        """Returns this rank's finding, and the one that would hold in a deterministic run."""
         with contained():
             self._recorder.end()
             self._recorder.wait_for(math.inf)
             self._collect()
         # The script may have left the loop in a repeated step.
-        return self._finding(self._run.step + 1)
+        end = self._run.step + 1
+        return self._finding(end), self._finding(end, presumes_determinism=True)
 
-    def _must_fall(self, verdict: ResumeVerdict) -> bool:
+    def _judged(self, findings: Mapping[int, tuple[Finding, Finding]]) -> tuple[ResumeVerdict, Doubt]:
+        usual = {rank: each[0] for rank, each in findings.items()}
+        strict = {rank: each[1] for rank, each in findings.items()}
+        resume = self._ranks, self._resumed_from, self._source
+        return verdict_of(usual, *resume), doubt_of(strict, *resume, is_edited=self._descent.is_edited)
+
+    def _fall_if_wrong(self, verdict: ResumeVerdict, doubt: Doubt, *, is_together: bool) -> None:
         # Ctrl-C may have cut a step short, and the user has asked for another batch size.
-        is_explained = is_job_interrupted() or bool(RESIZING.sizes)
-        return verdict.outcome == DIFFERS and self._descent.can_fall and not is_explained
+        if not self._descent.can_fall or is_job_interrupted() or RESIZING.sizes:
+            return
+        if verdict.outcome != DIFFERS:
+            verdict = self._descent.settle(verdict, doubt, is_together=is_together)
+        if verdict.outcome == DIFFERS:
+            # A rank that judges alone is closing its loop, and Python would ignore an exception.
+            self._descent.fall(verdict, is_together=is_together, can_raise=is_together)
 
     def before_step(self, step: int) -> int:
         """Records the step if it is due, and returns the next step that needs this call. Call it after the vote."""
@@ -211,6 +237,8 @@ class ResumeChecker:
 
     def _after_observation(self) -> None:
         self._run.has_records = True
+        if self._early_end:
+            self._early_end.recorded_step = self._run.step
         if self._run.probe:
             self._end_probe()
         with contained():
@@ -287,16 +315,15 @@ class ResumeChecker:
         forget_obstacles()
 
     def _judge_alone(self) -> None:
-        own = self._final_finding()
-        verdict = verdict_of({self._rank: own}, self._ranks, self._resumed_from, self._source)
+        own, strict = self._final_findings()
+        verdict, doubt = self._judged({self._rank: (own, strict)})
         self._is_pending = False
-        if self._must_fall(verdict):
-            # The loop is being closed, and Python would ignore an exception.
-            self._descent.fall(verdict, is_together=False, can_raise=False)
+        self._fall_if_wrong(verdict, doubt, is_together=False)
         # If a failure has come before the first repeated step, the next resume gets the verdict.
         if verdict.outcome == DIFFERS or (self._rank == 0 and (own.pairs or own.lost or not self._expected)):
             self._report(verdict)
-        self._descent.confirm()
+        # An exception may be closing the loop, and another rank or the next attempt may still fall.
+        self._descent.confirm(is_final=False)
 
     def hold_snapshot(self) -> None:
         """Takes no further snapshot, so that a failure repeats steps. Call it in the same step on all ranks."""
@@ -336,17 +363,15 @@ class ResumeChecker:
         if not (self._writer and self._writer.is_busy):
             self._pass_on()
 
-    def _finding(self, step: int) -> Finding:
+    def _finding(self, step: int, *, presumes_determinism: bool = False) -> Finding:
         end = min(step, max(self._expected, default=-1) + 1)
         again = {each: record for each, record in self._records.items() if each < end}
-        finding = compare(self._first, again, self._resumed_from, with_suspects(self._known))
+        known = with_suspects(self._known)._replace(presumes_determinism=presumes_determinism)
+        finding = compare(self._first, again, self._resumed_from, known)
         if known_losses() and self._is_same_training:
             finding = with_known_loss(finding, self._resumed_from)
         lost = (*known_losses(), *SUSPECTS.lost)
         return finding._replace(why_not=self._why_not, lost=lost, possible=SUSPECTS.possible)
-
-    def _verdict_of(self, findings: list[Finding]) -> ResumeVerdict:
-        return verdict_of(dict(enumerate(findings)), self._ranks, self._resumed_from, self._source)
 
     def _report(self, verdict: ResumeVerdict) -> None:
         if self._is_last_saved or verdict.outcome == DIFFERS or verdict.not_restored:

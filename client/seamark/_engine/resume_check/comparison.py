@@ -85,7 +85,7 @@ def verdict_of(findings: Mapping[int, Finding], ranks: int, resumed_from: int, s
     named = dict.fromkeys(name for each in findings.values() for name in each.lost)
     lost = tuple(name for name in named if not any(_is_within(name, each) for each in simulators))
     possible = tuple(dict.fromkeys(name for each in findings.values() for name in each.possible if name not in lost))
-    rank, proofs = _first_proofs(findings) or (min(checked or findings), [])
+    rank, proofs = first_proofs(findings) or (min(checked or findings), [])
     differs_at = proofs[0].step if proofs else -1
     if proofs:
         outcome = DIFFERS
@@ -112,7 +112,7 @@ def _is_within(name: str, variable: str) -> bool:
     return name == variable or name.startswith((f"{variable}.", f"{variable}["))
 
 
-def _first_proofs(findings: Mapping[int, Finding]) -> tuple[int, list[Difference]] | None:
+def first_proofs(findings: Mapping[int, Finding]) -> tuple[int, list[Difference]] | None:
     """Returns the rank that first proves the resume wrong, and its proofs in that step."""
     noisy_at = min(each.noisy_at for each in findings.values())
     chance = min(each.chance for each in findings.values())

@@ -30,7 +30,12 @@ class StepJudge:
     def __init__(self, first: Mapping[int, StepRecord], resumed_from: int, known: Circumstances) -> None:
         self._first = first
         self._resumed_from = resumed_from
-        self._losses = LossJudge(first, resumed_from, was_deterministic=known.was_deterministic)
+        self._losses = LossJudge(
+            first,
+            resumed_from,
+            was_deterministic=known.was_deterministic,
+            presumes_determinism=known.presumes_determinism,
+        )
         self._is_unseeded = bool(known.unseeded)
         self._begun: set[str] = set()
         """The loaders that have begun a pass since the snapshot. The script may have made these from its weights."""

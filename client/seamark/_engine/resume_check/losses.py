@@ -34,16 +34,20 @@ class LossJudge:
     Args:
         first: the records of the first pass. They show how much the loss varies.
         was_deterministic: whether an earlier resume has shown the run to be deterministic.
+        presumes_determinism: as in ``Circumstances``.
 
     Attributes:
         noisy_at: the first step with other bits; infinite if there is none.
         updates: the number of steps with an update since the resume; infinite after steps without a record.
     """
 
-    def __init__(self, first: Mapping[int, StepRecord], resumed_from: int, *, was_deterministic: bool) -> None:
+    def __init__(
+        self, first: Mapping[int, StepRecord], resumed_from: int, *, was_deterministic: bool, presumes_determinism: bool
+    ) -> None:
         self._first = first
         self._next_step = resumed_from
-        self._was_deterministic = was_deterministic
+        self._was_deterministic = was_deterministic or presumes_determinism
+        self._presumes_determinism = presumes_determinism
         self._has_gradients = False
         self._is_on_other_machine = False
         self._equal_steps = 0
@@ -112,7 +116,8 @@ class LossJudge:
 
     def _has_same_kernels(self, record: StepRecord) -> bool:
         # On a GPU, each process may choose its kernels by timing them.
-        return self.is_deterministic and (self._has_gradients or (self._was_deterministic and not record.on_gpu))
+        is_known = self._has_gradients or (self._was_deterministic and not record.on_gpu)
+        return self.is_deterministic and (is_known or self._presumes_determinism)
 
     def _of_gradients(self, before: StepRecord, now: StepRecord) -> Iterator[Difference]:
         are_equal = equal_gradients(before, now)

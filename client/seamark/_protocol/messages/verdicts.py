@@ -36,7 +36,8 @@ class ResumeVerdict(Part, frozen=True, tag="verdict"):
         not_restored: the objects that are known to lack their saved values.
         suspects: further objects that may explain a difference.
         before, again: the losses of ``rank`` in the first and in the second pass over the compared steps.
-        rung: where a run that fell back continues: "anchor", "replay" or "own resume". Its ``text`` stands alone.
+        rung: where a run that fell back continues: "anchor", "replay" or "own resume". It is "same" or "lower" if
+            the next attempt decides that. With a rung, the ``text`` stands alone.
         restarts: whether all processes have to start again for that.
     """
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 import traceback
+from collections.abc import Callable
 from dataclasses import dataclass
 
 from seamark._base.passwords import without_passwords
@@ -30,6 +31,7 @@ class LatestTraining:
         first_step, is_restored, reached, is_earlier_end_known, is_auto_resumed, as_parent: as in ``ErrorReport``.
         restored_names: the variables that the restore has set.
         ended_at: the step at which a loop of the run has come to its end last; -1 if none has.
+        judge: as in `judge_end_with`.
     """
 
     call: Call
@@ -41,6 +43,12 @@ class LatestTraining:
     restored_names: tuple[str, ...] = ()
     ended_at: int = -1
     as_parent: str = ""
+    judge: Callable[[BaseException, int], None] | None = None
+
+    @property
+    def step(self) -> int:
+        """The step that the run has come to."""
+        return max(self.first_step, self.call.finished_steps)
 
 
 _latest: dict[int, LatestTraining] = {}
@@ -52,6 +60,19 @@ def begin_training(training: LatestTraining) -> None:
     _latest[os.getpid()] = training
 
 
+def judge_end_with(judge: Callable[[BaseException, int], None] | None) -> None:
+    """Sets the function that gets the exception or exit which ends the script in the latest training, and its step."""
+    if training := _latest.get(os.getpid()):
+        training.judge = judge
+
+
+def judge_end(error: BaseException) -> None:
+    """Passes on the exception or exit that ends the script. If a wrong resume has caused it, this does not return."""
+    training = _latest.get(os.getpid())
+    if training and training.judge and training.step != training.ended_at:
+        training.judge(error, training.step)
+
+
 def report_training_error(error: BaseException) -> None:
     """Sends an ``ErrorReport``, unless no training has begun, or ``error`` only follows from another rank's end."""
     training = _latest.get(os.getpid())
@@ -61,12 +82,11 @@ def report_training_error(error: BaseException) -> None:
         return
     summary = traceback.TracebackException(type(cause), cause, None).format_exception_only()
     text = without_passwords(next(iter(summary)).partition("\n")[0])
-    step = max(training.first_step, training.call.finished_steps)
     suspects = (*SUSPECTS.lost, *SUSPECTS.possible)
     report = ErrorReport(
         exception=shortened(text, LONGEST_ERROR).encode(errors="replace").decode(),
-        step=step,
-        is_after_loop=step == training.ended_at,
+        step=training.step,
+        is_after_loop=training.step == training.ended_at,
         first_step=training.first_step,
         is_restored=training.is_restored,
         reached=training.reached,

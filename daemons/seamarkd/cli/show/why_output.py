@@ -107,7 +107,7 @@ def _show_check(console: Console, check: ResumeCheck) -> None:
     verdict = check.verdict
     style = "yellow" if verdict.outcome == DIFFERS else ""
     # The next incident has the text of such a fall as its cause.
-    line = "the resume was wrong, so the job has restarted" if verdict.restarts else verdict_line(verdict)
+    line = "the check of the resume has restarted the job" if verdict.restarts else verdict_line(verdict)
     console.print(styled("   ", (line, style)), soft_wrap=True)
     for line in suspect_lines(check.verdict):
         console.print(styled(f"   {line}"), soft_wrap=True)

@@ -1,0 +1,60 @@
+"""Finds the resumes that are wrong unless the run is noisy, and says what a second resume shows. This module is pure.
+
+Noise gives other bits each time, whereas lost state or an edit gives the same ones. So two resumes from one state that
+agree with each other, but not with the first pass, are both wrong. If they disagree, the run is noisy.
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Iterator, Mapping
+from typing import NamedTuple
+
+from seamark._engine.resume_check.comparison import Finding, first_proofs, verdict_of
+from seamark._engine.resume_check.evidence import Subject
+from seamark._engine.resume_check.losses import is_other
+from seamark._protocol.messages import DIFFERS, ResumeVerdict
+from seamark._storage.traces import GRADIENTS, MACHINE, StepRecord
+
+Bits = tuple[tuple[str, int], ...]
+"""Digests of the losses and gradients that a resume has computed, by their names."""
+
+
+class Doubt(NamedTuple):
+    """What a resume shows if the run is deterministic.
+
+    Attributes:
+        difference: the verdict in that case, if it is ``differs``.
+        is_of_loss: whether that difference begins with a loss.
+        bits: empty if other kernels than those of the first pass may have computed them.
+    """
+
+    difference: ResumeVerdict | None = None
+    is_of_loss: bool = False
+    bits: Bits = ()
+
+
+def doubt_of(findings: Mapping[int, Finding], ranks: int, resumed_from: int, source: str, *, is_edited: bool) -> Doubt:
+    """Combines findings that presume a deterministic run. The other arguments are as in `verdict_of`."""
+    pairs = [pair for _, finding in sorted(findings.items()) for pair in finding.pairs]
+    if any(is_other(MACHINE, before, now) for before, now in pairs):
+        return Doubt()
+    # Two processes on a GPU may choose the same kernels as each other, but not as the first one. An edit is likelier.
+    if any(now.on_gpu for _, now in pairs) and not is_edited:
+        return Doubt()
+    bits: dict[str, int] = {}
+    for _, now in pairs:
+        for name, value in _values_of(now):
+            bits[name] = zlib.crc32(repr(value).encode(), bits.get(name, 0))
+    verdict = verdict_of(findings, ranks, resumed_from, source)
+    _, proofs = first_proofs(findings) or (0, [])
+    is_of_loss = any(each.subject is Subject.LOSS for each in proofs)
+    return Doubt(verdict if verdict.outcome == DIFFERS else None, is_of_loss, tuple(bits.items()))
+
+
+def _values_of(record: StepRecord) -> Iterator[tuple[str, float]]:
+    for number, loss in enumerate(record.losses):
+        yield f"{record.step} loss {number}", loss
+    for name, digest in record.digests.items():
+        if name.startswith(GRADIENTS):
+            yield f"{record.step} {name}", digest

@@ -1,0 +1,140 @@
+"""A slight difference or an exception in a repeated step counts once a second resume has shown it again."""
+
+from pathlib import Path
+
+import pytest
+
+from seamark._base.environment import RESTART_ALL_EXIT_CODE as RESTARTS
+from support.trials import ABORTED, KILLED, read, tree
+
+SCRIPT = """\
+import ctypes, errno, os, signal, sys, torch
+from parts import build, finish, update
+from seamark._base import ladder
+
+libc = ctypes.CDLL(None)
+libc.srand48(1)
+model, optimizer = build()
+{setup}
+for step in range(16):
+    is_cold = libc.lrand48() == 89400484 and step > 0
+    {top}
+    update(optimizer, model(torch.randn(4, 4)).square().mean() * {scale})
+    {end}
+finish(model)
+"""
+"""``is_cold`` holds in the first step of a resumed process, because no snapshot has the state of the generator in C."""
+AFTER_STEP_7 = 2 * 8
+NOISE = "(1 + int.from_bytes(os.urandom(3)) / 2**34)"
+SURE_NOISE = f"({NOISE} + 0.001 * is_cold)"
+FAILED = 1
+
+
+def write(script: Path, setup: str = "", *, top: str = "", scale: str = "1", end: str = "") -> None:
+    script.write_text(SCRIPT.format(setup=setup, top=top, scale=scale, end=end))
+
+
+@pytest.fixture
+def out(tmp_path: Path) -> Path:
+    return tmp_path / "out"
+
+
+def check_like_plain_python(trial, out: Path, script: Path) -> None:
+    assert trial(plain := out.with_name("plain"), script, resumes=False) == 0, read(plain)
+    assert tree(out) == tree(plain), read(out)
+
+
+@pytest.mark.parametrize(
+    "parts",
+    [{"scale": "(1 + 0.0005 * is_cold)"}, {"setup": "model[3].weight.register_hook(lambda x: x * (1 + is_cold / 20))"}],
+    ids=["of the loss", "of the gradients"],
+)
+def test_the_same_slight_difference_twice_takes_a_rung(trial, out, script, parts):
+    write(script, **parts)
+    codes = [trial(out, script, kill_at=at, restarts_freely=True) for at in (AFTER_STEP_7, 0, 0, 0)]
+    assert codes == [KILLED, RESTARTS, RESTARTS, 0], read(out)
+    check_like_plain_python(trial, out, script)
+
+
+def test_a_noisy_run_pays_for_one_second_resume(trial, out, script):
+    write(script, scale=SURE_NOISE)
+    codes = [trial(out, script, kill_at=at, restarts_freely=True) for at in (AFTER_STEP_7, 0, 2 * 5)]
+    assert codes == [KILLED, RESTARTS, KILLED], read(out)
+    assert trial(out, script, ends_job=True) == 0
+    assert trial(out, script, restarts_freely=True) == 0, read(out)
+    assert "falls back" not in read(out)
+
+
+def test_without_daemons_a_noisy_run_trains_on_at_once(trial, out, script):
+    write(script, scale=SURE_NOISE)
+    assert [trial(out, script, kill_at=AFTER_STEP_7), trial(out, script)] == [KILLED, 0], read(out)
+
+
+def stop_and_edit(trial, out: Path, script: Path, old: str, new: str) -> None:
+    assert trial(out, script) == 143, read(out)
+    assert trial(out, script, ends_job=True) == 0
+    script.write_text(script.read_text().replace(old, new))
+
+
+STOPS = "if step == 5: os.kill(os.getpid(), signal.SIGTERM)"
+
+
+@pytest.mark.parametrize(("restarts_freely", "codes"), [(False, [ABORTED]), (True, [RESTARTS, ABORTED])])
+def test_an_edit_that_changes_the_loss_slightly_stops_the_job(trial, out, script, restarts_freely, codes):
+    write(script, scale="1.0000", end=STOPS)
+    stop_and_edit(trial, out, script, "1.0000", "1.0005")
+    assert [trial(out, script, restarts_freely=restarts_freely) for _ in codes] == codes, read(out)
+    assert "after a change of" in read(out)
+    assert trial(out, script, ends_job=True) == 0
+    script.write_text(script.read_text().replace("1.0005", "1.0000"))
+    assert trial(out, script, restarts_freely=restarts_freely) == 0, read(out)
+
+
+def test_a_noisy_run_continues_after_a_new_comment(trial, out, script):
+    write(script, scale=SURE_NOISE, end=STOPS)
+    stop_and_edit(trial, out, script, "finish(model)", "finish(model)  # done")
+    assert [trial(out, script, restarts_freely=True) for _ in range(2)] == [RESTARTS, 0], read(out)
+
+
+@pytest.mark.parametrize(
+    ("leaves", "codes"),
+    [
+        ("{}['table']", [FAILED, RESTARTS, 0]),
+        ("os.remove('none')", [FAILED, RESTARTS, 0]),
+        ("sys.exit(2)", [2, RESTARTS, 0]),
+        ("sys.exit()", [RESTARTS, 0]),
+    ],
+)
+def test_a_resume_that_ends_in_a_repeated_step_falls(trial, out, script, leaves, codes):
+    write(script, top=f"if is_cold: open('wrong.bin', 'wb').close(); {leaves}")
+    assert trial(out, script, kill_at=AFTER_STEP_7) == KILLED
+    assert [trial(out, script) for _ in codes] == codes, read(out)
+    assert "falls back to a replay from step 0, because an earlier resume of this run has ended" in read(out)
+    check_like_plain_python(trial, out, script)
+
+
+@pytest.mark.parametrize(
+    ("setup", "error"),
+    [
+        ("", "torch.OutOfMemoryError('CUDA out of memory')"),
+        ("", "OSError(errno.ENOSPC, 'full')"),
+        ("", "torch.distributed.DistBackendError('NCCL')"),
+        ("ladder.LONGEST_REPLAY = 0", "KeyError('no rung is left')"),
+    ],
+)
+def test_a_real_fault_in_a_repeated_step_takes_no_rung(trial, out, script, setup, error):
+    write(script, setup, top=f"if os.path.exists('../fault'): raise {error}")
+    assert trial(out, script, kill_at=AFTER_STEP_7) == KILLED
+    (fault := out.with_name("fault")).touch()
+    assert [trial(out, script), trial(out, script)] == [FAILED, FAILED], read(out)
+    fault.unlink()
+    assert trial(out, script) == 0, read(out)
+    assert "falls back" not in read(out)
+    check_like_plain_python(trial, out, script)
+
+
+@pytest.mark.parametrize("place", ["top", "end"])
+def test_a_bug_in_the_step_that_has_failed_takes_no_rung(trial, out, script, place):
+    write(script, **{place: "assert step != 7"})
+    assert [trial(out, script) for _ in range(4)] == [FAILED] * 4, read(out)
+    assert "falls back" not in read(out)
