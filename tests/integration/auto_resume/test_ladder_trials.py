@@ -8,6 +8,7 @@ import pytest
 from seamark._base.environment import CHECKPOINT_DIR
 from seamark._base.environment import RESTART_ALL_EXIT_CODE as FELL
 from seamark._base.ladder import FALLS_BACK, Rung
+from support.curves import curves_in
 from support.trials import ABORTED, KILLED, read, tree
 
 SCRIPT = """\
@@ -292,3 +293,47 @@ def test_a_trainer_is_replayed_although_it_could_find_its_own_checkpoint(trial, 
     assert [name for name, _ in tree(out)] == [name for name, _ in tree(plain)], read(out)
     for name in ("result", "logs/lightning_logs/version_0/metrics.csv"):
         assert read(out, name) == read(plain, name)
+
+
+TWO_LOOPS = """\
+import ctypes, torch
+from parts import build, finish, update
+from torch.utils.tensorboard import SummaryWriter
+
+libc = ctypes.CDLL(None)
+model, optimizer = build()
+table = open("log.csv", "w")
+
+
+def log(board, step, value):
+    board.add_scalar("value", value, step)
+    print(step, value, sep=",", file=table, flush=True)
+    with open("rows.csv", "a") as rows:
+        print(step, value, sep=",", file=rows)
+
+
+for stage in range(2):
+    libc.srand48(1)
+    model, optimizer = build()
+    with SummaryWriter("board") as board:
+        log(board, 100 * stage, -1.0)
+        for step in range(1, 9):
+            factor = libc.lrand48() / 2**30 if stage in {wrong} else 1
+            log(board, 100 * stage + step, update(optimizer, model(torch.randn(4, 4)).square().mean() * factor))
+        log(board, 100 * stage + 9, -2.0)
+finish(model)
+"""
+
+
+@pytest.mark.parametrize("wrong", [(1,), (0, 1)], ids=["the second", "both"])
+def test_a_replay_of_a_later_loop_leaves_each_point_and_row_once(trial, out, script, wrong):
+    script.write_text(TWO_LOOPS.format(wrong=wrong))
+    assert trial(plain := out.with_name("plain"), script, resumes=False) == 0, read(plain)
+    assert trial(out, script, kill_at=2 * 14) == KILLED
+    codes = [trial(out, script)]
+    while codes[-1] == FELL and len(codes) <= len(wrong):
+        codes.append(trial(out, script))
+    assert codes[-2:] == [FELL, 0], read(out)
+    assert sorted(curves_in(out / "board")) == sorted(curves_in(plain / "board")), read(out)
+    assert all(read(out, name) == read(plain, name) for name in ("log.csv", "rows.csv", "result")), read(out)
+    assert not list(out.rglob("*.before-step-*"))

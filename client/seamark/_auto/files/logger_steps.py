@@ -15,7 +15,7 @@ class LoggerSteps:
     Attributes:
         following: the step of the next point, by the id of the logger's run.
         is_continued: whether an earlier attempt has logged points to each of these runs.
-        are_restored: whether the steps come from a snapshot, so that the logger's own count no longer fits.
+        are_restored: whether the run has gone back to earlier steps, so that the logger's own count no longer fits.
     """
 
     def __init__(self) -> None:
@@ -37,7 +37,12 @@ class LoggerSteps:
         self.following.update(saved)
         self.are_restored = True
 
-    def start_over(self) -> None:
-        """Leaves the numbering to the logger, because the script may continue from a checkpoint of its own."""
-        self.following = {}
-        self.are_restored = False
+    def start_over(self, *, is_from_start: bool) -> None:
+        """Notes that a loop begins without a state. Its points then get the steps that they had the first time.
+
+        Args:
+            is_from_start: False if the script may continue from a checkpoint of its own. The logger then counts.
+        """
+        self.are_restored = is_from_start
+        if not is_from_start:
+            self.following = {}

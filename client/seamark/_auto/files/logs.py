@@ -137,7 +137,7 @@ class Logs:
         self._spared: dict[str, int] = {}
         """The size of each file before the code that runs again has opened it."""
         self._after_earlier_loop: dict[str, tuple[int, int]] = {}
-        """For each log, the range of the bytes that were written after the restored state of a finished loop."""
+        """For each log, the range of the bytes that were written between the first and the latest end of a loop."""
         self.named_as_lost: list[str] = []
         """The logs of which the user knows that a new machine lacks some lines."""
 
@@ -315,9 +315,10 @@ class Logs:
                 if header and not NUMBER.search(header) and header not in rows:
                     self._headers[path] = header
 
-    def repeat_steps(self, saved: Mapping[str, int]) -> None:
-        """Notes a result of `sizes` from a finished loop. Its lines stay if the next loop has no state."""
+    def pass_loop(self, saved: Mapping[str, int]) -> None:
+        """Notes the `sizes` from the end of a loop that has ended again. Its lines stay if the next one starts over."""
         self.flush()
+        self._after_earlier_loop = {}
         for path, size in saved.items():
             with contextlib.suppress(OSError):
                 path = self._record.absolute(path)

@@ -47,6 +47,8 @@ MOST_PATHS, MOST_IN_DIRECTORY = 2_000, 200
 ``MOST_PATHS`` applies per kind, separately to training and setup. ``MOST_IN_DIRECTORY`` applies per directory, to setup
 only.
 """
+AFTER_LOOP = "logs after loop"
+"""Begins the name of the `Note` with a rank's ``Metadata.logs`` and ``Metadata.logger_steps`` at the end of a loop."""
 LONGEST_EXIT = 60.0
 """For how many seconds after its last snapshot a stopped job may still write."""
 
@@ -106,8 +108,9 @@ class Outputs:
         self.own_checkpoints: list[str] = []
         self.before_write: Callable[[str], object] = bool
         self._removals = {note.value for note in only(Note, earlier) if note.name == "removed"}
+        self._after_loops = {note.name: note.value for note in only(Note, earlier) if note.name.startswith(AFTER_LOOP)}
         self.skipped_points: list[Callable[[], object]] = []
-        """Each logs a point of the repeated setup code, in case the run turns out to have no state."""
+        """Each logs a point of the repeated code since the last loop, in case the next one begins without a state."""
         self._rotation = Rotation(record, earlier, journal, self.written)
         self._removed: set[str] = set()
         self._noted: set[object] = set()
@@ -153,12 +156,26 @@ class Outputs:
 
     def repeat_steps(self, saved: Metadata, *, is_custom_loop: bool) -> None:
         """Prepares for the steps after the snapshot ``saved`` of a loop that has ended before the failure."""
-        self.skipped_points = []
         self.writers.after_earlier_loop()
-        self.logs.repeat_steps(saved.get("logs", {}))
         self._rotation.skip_steps(saved.get("written_again", {}))
         if is_custom_loop:
             self._hide_later_files(saved, saved.get("taken_at", 0.0), is_custom_loop=True)
+
+    def end_loop(self) -> None:
+        """Records where the logs are after a training loop, or recalls that. The next loop may have to begin there."""
+        name = f"{AFTER_LOOP} {self.position.stage // 2} of rank {self._record.rank}"
+        if name in self._noted:
+            return
+        self._noted.add(name)
+        if self.position.phase in REPLAY:
+            sizes, steps = self._after_loops.get(name, ({}, {}))
+            self.skipped_points = []
+            self.logs.pass_loop(sizes)
+            self.logger_steps.following.update(steps)
+            return
+        sizes = self.logs.sizes()
+        if sizes or self.logger_steps.following:
+            self._record.add(Note(name, (sizes, self.logger_steps.following)))
 
     def at_snapshot(self) -> Metadata:
         """Flushes the logs, and returns what a resume from this moment needs to continue the script's files."""
@@ -239,9 +256,8 @@ class Outputs:
         is_from_start = not self.script_resumes_itself and (is_protected or self.journal.has_updated)
         self.writers.start_over(is_from_start=is_from_start)
         self.logs.start_over(is_from_start=is_from_start)
-        self.logger_steps.start_over()
+        self.logger_steps.start_over(is_from_start=is_from_start and is_protected and not self.own_checkpoints)
         for log_point in points if is_from_start else ():
-            # The script may have closed that writer.
             with contextlib.suppress(OSError):
                 log_point()
         if is_protected and is_custom_loop:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import glob
+import io
 import os
 import sys
 import traceback
@@ -21,7 +22,7 @@ from seamark._auto.files import spelling
 from seamark._auto.files.classifying import decide
 from seamark._auto.files.policy import Action, Operation
 from seamark._auto.hooks.callers import folder_of_script
-from seamark._auto.phases import IN_LOOP, REPLAY, RunPhase
+from seamark._auto.phases import IN_LOOP, REPEATED_CODE, REPLAY
 from seamark._auto.run.script_run import ScriptRun, current_run
 from seamark._base.after_import import AfterImport
 from seamark._base.environment import RESUME_STEP
@@ -160,6 +161,11 @@ def _patch_wandb_steps(module: Any) -> None:
     """Patches W&B so that a point without a ``step`` gets the one that it has in an undisturbed run."""
     original = module.Run._log
 
+    def log_late(run: Any, data: Any, step: int, commits: bool) -> None:
+        # The script may have finished that run.
+        with contextlib.suppress(Exception):
+            original(run, data, step, commits)
+
     def log(run: Any, data: Any, step: int | None = None, commit: bool | None = None) -> None:
         script = current_run()
         if script is None or not script.is_in_script:
@@ -175,8 +181,8 @@ def _patch_wandb_steps(module: Any) -> None:
         counted = steps.count(run.id, step, commits=commits)
         if step is not None or not steps.is_continued[run.id]:
             original(run, data, step, commit)
-        elif script.position.phase is RunPhase.REPEATED_SETUP:
-            script.outputs.skipped_points.append(functools.partial(log, run, dict(data), step, commit))
+        elif script.position.phase in REPEATED_CODE:
+            script.outputs.skipped_points.append(functools.partial(log_late, run, dict(data), counted, commits))
         elif script.position.phase not in REPLAY:
             original(run, data, counted if steps.are_restored else None, commits)
 
@@ -342,14 +348,21 @@ def _patch_tensorboard(module: Any) -> None:
     """
     kind, add = module.EventFileWriter, module.EventFileWriter.add_event
 
+    def add_late(writer: Any, event: Any) -> None:
+        if not getattr(writer, "closed", False):
+            add(writer, event)
+            return
+        with io.FileIO(writer._file_name, "a") as file:
+            module.RecordWriter(file).write(event.SerializeToString())
+
     def add_event(writer: Any, event: Any) -> None:
         run = current_run()
         # The phase comes first, because a step must not pay for resolving the path.
         if run and run.position.phase in REPLAY and run.has_state and event.HasField("summary"):
             directory = spelling.spelled(os.fspath(writer.get_logdir()))
             if decide(run.outputs, Operation.LOG_POINT, directory) is Action.SKIP:
-                if run.position.phase is RunPhase.REPEATED_SETUP:
-                    run.outputs.skipped_points.append(functools.partial(add, writer, event))
+                if run.position.phase in REPEATED_CODE:
+                    run.outputs.skipped_points.append(functools.partial(add_late, writer, event))
                 return
         add(writer, event)
 

@@ -457,6 +457,8 @@ class ScriptRun:
         """Switches to the code after a training loop. Call it however the loop exits."""
         self.is_in_custom_loop = False
         self._report(RunEvent.LOOP_ENDED if self.trainings else RunEvent.FIRST_LOOP_DROPPED)
+        if self.trainings and self.is_in_script:
+            self.outputs.end_loop()
         self.outputs.enter_stage()
 
     def begin_rerun(self, snapshot_at: float) -> None:

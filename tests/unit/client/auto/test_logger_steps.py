@@ -28,8 +28,9 @@ def test_a_snapshot_keeps_the_counts_of_runs_that_it_does_not_know():
     assert (steps.following, steps.are_restored) == ({"earlier": 40, "later": 2}, True)
 
 
-def test_without_a_snapshot_the_logger_counts():
+@pytest.mark.parametrize(("is_from_start", "following"), [(True, {"run": 2}), (False, {})])
+def test_the_logger_counts_only_if_the_script_may_resume_itself(is_from_start, following):
     steps = LoggerSteps()
-    steps.restore({"run": 40})
-    steps.start_over()
-    assert (steps.following, steps.are_restored) == ({}, False)
+    steps.following = {"run": 2}
+    steps.start_over(is_from_start=is_from_start)
+    assert (steps.following, steps.are_restored) == (following, is_from_start)
