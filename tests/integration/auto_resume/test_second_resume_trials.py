@@ -90,6 +90,16 @@ def test_an_edit_that_changes_the_loss_slightly_stops_the_job(trial, out, script
     assert trial(out, script, restarts_freely=restarts_freely) == 0, read(out)
 
 
+def test_an_edit_that_acts_after_the_backward_pass_stops_the_job(trial, out, script):
+    write(script, end=STOPS)
+    steps = "optimizer.zero_grad(); loss.backward(); torch.nn.utils.clip_grad_norm_(model.parameters(), 0.01)"
+    clips = f"def update(optimizer, loss): {steps}; optimizer.step()\nlibc ="
+    script.write_text(script.read_text().replace("libc =", clips))
+    stop_and_edit(trial, out, script, "0.01", "0.011")
+    assert trial(out, script) == ABORTED, read(out)
+    assert "gradients 1.1 times as large" in read(out)
+
+
 def test_a_noisy_run_continues_after_a_new_comment(trial, out, script):
     write(script, scale=SURE_NOISE, end=STOPS)
     stop_and_edit(trial, out, script, "finish(model)", "finish(model)  # done")

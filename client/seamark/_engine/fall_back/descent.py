@@ -375,8 +375,8 @@ class Descent:
             )
             again = replace(verdict, text=text, rung="same", restarts=True)
             self._restart(again, self.rung, is_together=is_together, can_raise=False)
-        # Few kernels of a forward pass are noisy, and a mixture of two experiments is worse than a stop.
-        return doubt.difference if self._edits and doubt.is_of_loss else verdict
+        # No second resume decides, and a mixture of two experiments is worse than a stop.
+        return doubt.difference if self._edits and doubt.is_rarely_noise else verdict
 
     def watch_end(self, recorded: Progress) -> EarlyEnd | None:
         """Returns the judge of a script that ends in a repeated step; None if no fall can follow.

@@ -49,9 +49,17 @@ def first_chance(first: Records, again: Records, resumed_from: int, known: Circu
         return Chance(resumed_from, cause)
     timed_at = min(_timed_steps(first, again, steps), default=math.inf)
     for step in steps:
+        if _has_recovered(first[step], again[step]):
+            return Chance(step, "a value that was not finite in the first pass")
         if step >= timed_at and other_generators(first[step], again[step]):
             return Chance(step, "an evaluation or a log that was due at another step")
     return Chance()
+
+
+def _has_recovered(before: StepRecord, now: StepRecord) -> bool:
+    """Returns whether only the first pass has a loss or gradients that are not finite, as after a passing fault."""
+    pairs = [*zip(before.losses, now.losses, strict=False), (before.gradient_norm, now.gradient_norm)]
+    return any(math.isfinite(new) and not math.isfinite(old) for old, new in pairs)
 
 
 def other_generators(before: StepRecord, now: StepRecord) -> list[str]:

@@ -228,6 +228,8 @@ class ResumeChecker:
     def before_update(self) -> None:
         """Reports an update that torch's optimizer hook may not see."""
         self._recorder.before_update()
+        if self._run.probe:
+            self._end_probe()
 
     def after_step(self) -> None:
         """Ends the recording of a step."""
@@ -239,7 +241,13 @@ class ResumeChecker:
         self._run.has_records = True
         if self._early_end:
             self._early_end.recorded_step = self._run.step
-        if self._run.probe:
+        probe = self._run.probe
+        # The gradients show what the script does after its backward pass, such as clipping.
+        if probe and probe.may_run_backward and self._recorder.awaits_gradients and not self._run.exits:
+            if self._recorder.losses == 1:
+                # The probe's time may end before the update.
+                self._save_trace()
+        elif probe:
             self._end_probe()
         with contained():
             self._collect()
@@ -266,13 +274,16 @@ class ResumeChecker:
         assert probe is not None
         if not self._run.exits:
             probe.extend(2 * PATIENCE)
-            with contained():
-                self._recorder.wait_for(math.inf)
-                self._collect()
-                self._wait_for_writer()
-                self._trace.write()
+            self._save_trace()
         probe.wait_for_ranks()
         self._run.exit()
+
+    def _save_trace(self) -> None:
+        with contained():
+            self._recorder.wait_for(math.inf)
+            self._collect()
+            self._wait_for_writer()
+            self._trace.write()
 
     def _collect(self) -> None:
         with self._lock:

@@ -6,6 +6,7 @@ agree with each other, but not with the first pass, are both wrong. If they disa
 
 from __future__ import annotations
 
+import math
 import zlib
 from collections.abc import Iterator, Mapping
 from typing import NamedTuple
@@ -16,6 +17,9 @@ from seamark._engine.resume_check.losses import is_other
 from seamark._protocol.messages import DIFFERS, ResumeVerdict
 from seamark._storage.traces import GRADIENTS, MACHINE, StepRecord
 
+OF_NOISY_NORM = 0.02
+"""The relative change in the norm of gradients that noise rarely causes."""
+
 Bits = tuple[tuple[str, int], ...]
 """Digests of the losses and gradients that a resume has computed, by their names."""
 
@@ -25,12 +29,12 @@ class Doubt(NamedTuple):
 
     Attributes:
         difference: the verdict in that case, if it is ``differs``.
-        is_of_loss: whether that difference begins with a loss.
+        is_rarely_noise: whether that difference is one of a loss, or a clear one of the gradients' norm.
         bits: empty if other kernels than those of the first pass may have computed them.
     """
 
     difference: ResumeVerdict | None = None
-    is_of_loss: bool = False
+    is_rarely_noise: bool = False
     bits: Bits = ()
 
 
@@ -48,8 +52,15 @@ def doubt_of(findings: Mapping[int, Finding], ranks: int, resumed_from: int, sou
             bits[name] = zlib.crc32(repr(value).encode(), bits.get(name, 0))
     verdict = verdict_of(findings, ranks, resumed_from, source)
     _, proofs = first_proofs(findings) or (0, [])
-    is_of_loss = any(each.subject is Subject.LOSS for each in proofs)
-    return Doubt(verdict if verdict.outcome == DIFFERS else None, is_of_loss, tuple(bits.items()))
+    is_rarely_noise = any(each.subject is Subject.LOSS for each in proofs) or any(
+        _has_other_norm(before, now) for before, now in pairs if now.step == verdict.differs_at
+    )
+    return Doubt(verdict if verdict.outcome == DIFFERS else None, is_rarely_noise, tuple(bits.items()))
+
+
+def _has_other_norm(before: StepRecord, now: StepRecord) -> bool:
+    old = before.gradient_norm
+    return bool(old) and not math.isclose(old, now.gradient_norm, rel_tol=OF_NOISY_NORM)
 
 
 def _values_of(record: StepRecord) -> Iterator[tuple[str, float]]:

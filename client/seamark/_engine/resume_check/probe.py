@@ -25,14 +25,18 @@ def seconds_for_probe(step_seconds: float) -> float:
 
 
 class SigtermProbe:
-    """Ends this process, whose state is saved, if it has not reached a backward pass within ``seconds``.
+    """Ends this process, whose state is saved, if it has not recorded the step within ``seconds``.
 
     Args:
         on_all_ranks: whether all ranks probe. They then wait for each other, so that none sees a broken connection.
+
+    Attributes:
+        may_run_backward: whether all ranks take part in the collectives of a backward pass.
     """
 
     def __init__(self, seconds: float, *, on_all_ranks: bool) -> None:
         self._deadline, self._waits = time.monotonic() + seconds, on_all_ranks
+        self.may_run_backward = on_all_ranks
         self._is_over = threading.Event()
         threading.Thread(target=self._watch, name="seamark-probe", daemon=True).start()
 

@@ -58,6 +58,7 @@ class Recorder:
         on_observed: a method that is called in the step, after each observation. Its object is not kept alive.
 
     Attributes:
+        losses: the number of backward passes that have been observed in the latest step.
         window: takes the batches of the latest step, also after `end`; None if these are not recorded.
     """
 
@@ -66,7 +67,7 @@ class Recorder:
         self._observations: deque[_Observation] = deque()
         self._latest = StepRecord(-1)
         self._hook: BackwardHook | None = None
-        self._step = self._thread = self._losses = 0
+        self._step = self._thread = self.losses = 0
         self._has_snapshot = self._is_observed = self._has_updated = False
         self._without_gradients: dict[int, int] = {}
         """The numbers of the optimizers whose first gradients since the latest snapshot are missing, by their id."""
@@ -77,7 +78,7 @@ class Recorder:
 
         With ``has_snapshot``, a run may resume from this step, so its state and its first gradients are recorded too.
         """
-        self._step, self._thread, self._losses = step, threading.get_ident(), 0
+        self._step, self._thread, self.losses = step, threading.get_ident(), 0
         self._has_snapshot, self._is_observed, self._has_updated = has_snapshot, False, False
         self.window = BatchWindow(step, is_whole=True)
         if has_snapshot:
@@ -100,9 +101,14 @@ class Recorder:
         if self._hook and not self._has_updated:
             self._has_updated = True
             # An update by hand is reported ahead of the backward pass that precedes it.
-            self._note(self._step, update_at=max(self._losses, 1))
+            self._note(self._step, update_at=max(self.losses, 1))
         if id(optimizer) in self._without_gradients and self._can_observe():
             self._observe_gradients(optimizer)
+
+    @property
+    def awaits_gradients(self) -> bool:
+        """Whether the step's first update is still to come, and will have its gradients recorded."""
+        return bool(self._without_gradients) and not self._has_updated
 
     def add_batch(self, loader: str, number: int, batch: object, indices: int | None) -> int:
         """Adds a batch to `window`. Returns how many batches of its loader that has now."""
@@ -117,7 +123,7 @@ class Recorder:
         self._observations.append(observation)
 
     def _before_backward(self, outputs: Any) -> None:
-        if self._losses < MOST_LOSSES:
+        if self.losses < MOST_LOSSES:
             self._observe(next(iter(outputs), None))
 
     def _can_observe(self) -> bool:
@@ -127,7 +133,7 @@ class Recorder:
     def _observe(self, root: object) -> None:
         if not self._can_observe():
             return
-        self._losses += root is not None
+        self.losses += root is not None
         with contained():
             observation = _Observation(self._step)
             if not self._is_observed:

@@ -41,6 +41,8 @@ def verdicts(memory, monkeypatch):
     monkeypatch.setattr(check, "report_verdict", diary.append)
     monkeypatch.setattr(pacing, "CREDIT", 0.0)
     monkeypatch.setattr(check.SUSPECTS, "possible", ())
+    # With some seeds, a wrong first loss is so close to the right one that only a second resume would tell.
+    LIBC.srand48(2)
     new_process()
     return diary.read
 
@@ -87,7 +89,7 @@ def test_each_source_is_checked(verdicts, tmp_path, source, hidden, outcome):
         end_job()
     train(tmp_path, hidden=hidden)
     (verdict,) = verdicts()
-    assert (verdict.outcome, verdict.source) == (outcome, "memory" if source == "memory" else "disk")
+    assert (verdict.outcome, verdict.source) == (outcome, "memory" if source == "memory" else "disk"), verdict.text
     assert hidden or verdict.compared == (1 if source == "SIGTERM" else 12 - verdict.resumed_from)
 
 

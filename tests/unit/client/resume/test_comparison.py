@@ -79,6 +79,15 @@ def test_after_other_gradients_no_loss_proves_a_difference(errors):
     assert verdict(first, with_errors(with_gradients(first, digest=8), errors)).outcome == "close"
 
 
+@pytest.mark.parametrize(
+    ("step", "other_at", "outcome"), [(100, 0, "equivalent"), (105, 0, "equivalent"), (105, 103, "differs")]
+)
+def test_a_first_pass_is_no_evidence_from_a_loss_on_that_is_not_finite(step, other_at, outcome):
+    good = with_gradients(first_pass())
+    first = with_errors(good, dict.fromkeys(range(step, 116), math.nan))
+    assert verdict(first, with_errors(good, {other_at: 0.5})).outcome == outcome
+
+
 def test_the_noise_of_a_second_optimizer_counts_too():
     first = with_gradients(with_gradients(first_pass()), step=104, optimizer=1)
     again = with_gradients(first, step=104, optimizer=1, digest=8)
