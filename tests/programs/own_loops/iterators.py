@@ -187,6 +187,18 @@ def prefetched_wrapper():
         train(batch)
 
 
+def abandoned_wrappers():
+    """Each epoch leaves a pass unfinished, and the script still has the wrapper of the epoch before."""
+    loader = Doubled(new_loader())
+    prefetcher = earlier = Prefetcher(loader)
+    for _ in range(4):
+        for _ in range(6):
+            train(prefetcher.take())
+        earlier = prefetcher
+        prefetcher = Prefetcher(loader)
+    note(earlier.coming)
+
+
 def prefetched_far():
     loader = new_loader()
     for _ in range(3):

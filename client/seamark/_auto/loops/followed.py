@@ -57,6 +57,10 @@ class _Items(Epoch[Any]):
         for found in self._passes:
             keep_workers(found.loader)
 
+    def successors(self) -> list[Pass]:
+        """See `Passes.successors`."""
+        return self._passes.successors()
+
     def has_counted(self, found: Pass) -> bool:
         """Whether these items are all the batches of ``found`` since the first of them."""
         return self._passes.has_only(found) and found.handed == found.handed_before + self.taken and not found.has_ended

@@ -38,6 +38,8 @@ BUSY = 64
 """The number of items per step beyond which an iterator's items are only counted."""
 QUICK_BYTES = 1 << 20
 """The size of a pass's beginning above which only whole snapshots have its position."""
+CLOSED = -1
+"""The epoch in the position of a generator of the setup that is closed instead of fast-forwarded. It is stored."""
 
 
 class ScriptIterators:
@@ -159,6 +161,8 @@ class ScriptIterators:
             return source, tuple(_position_of_pass(found))
         if followed:
             _check_count(followed, is_old)
+            if replaced := _position_of_replaced(followed, is_old):
+                return (), tuple(replaced)
             return None if followed.is_miscounted else (self._source_of(followed, is_old), tuple(followed.position()))
         if unstarted := self._unstarted(iterator, is_old):
             return unstarted
@@ -232,6 +236,10 @@ class ScriptIterators:
         """Returns an iterator fast-forwarded to ``position``, or ``MISSING`` if there is none. See ``Iterators``."""
         saved, found = Position(*position), watcher_of(present)
         source = None if source is MISSING else source
+        if saved.epoch == CLOSED:
+            if inspect.isgenerator(present):
+                present.close()
+            return present
         if type(source) is functools.partial:
             # Code that has run again may have made the generator already, and passed it on.
             is_made = saved.taken and is_same_function(present, source)
@@ -293,6 +301,21 @@ def _check_count(followed: FollowedIterator, is_old: IsOld) -> None:
         note_rewrapped(inner() for inner in followed.inner if is_old(inner()))
     elif followed.is_miscounted:
         note_rewrapped([followed.value])
+
+
+def _position_of_replaced(followed: FollowedIterator, is_old: IsOld) -> Position | None:
+    """Returns the position of a wrapper whose loader has begun another pass, and None for any other iterator.
+
+    Fast-forwarding that wrapper would take the batches of the later pass.
+    """
+    if not (successors := followed.items.successors()):
+        return None
+    if not is_old(followed.value):
+        is_dropped = followed.is_exhausted or not any(found.has_ended for found in successors)
+        return Position() if is_dropped else None
+    if not followed.is_exhausted:
+        return Position()
+    return Position(epoch=CLOSED) if inspect.isgenerator(followed.value) else None
 
 
 def _has_old_dataset(loader: Any, is_old: IsOld) -> bool:

@@ -547,6 +547,15 @@ class Passes:
         self._open = {number: entry for number, entry in self._open.items() if entry[0] is not found}
         self._note_only()
 
+    def successors(self) -> list[Pass]:
+        """Returns the passes that have replaced the open ones, or an empty list unless all of them are replaced.
+
+        A loader with persistent workers has a single iterator, which each new pass takes over.
+        """
+        present = [(found, data_loader.watcher_of(iterator())) for found, iterator in self._open.values()]
+        later = [other for found, other in present if other is not None and other is not found]
+        return later if len(later) == len(present) else []
+
     def has_only(self, found: Pass) -> bool:
         """Whether ``found`` is the only pass so far."""
         return self._only is found and self._count == 1
