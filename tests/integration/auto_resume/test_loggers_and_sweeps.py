@@ -58,6 +58,24 @@ def test_wandb_points_without_a_step_get_those_of_an_undisturbed_run(trial, tmp_
     assert "numbers this run's points itself" not in read(tmp_path)
 
 
+def test_wandb_points_of_a_replay_get_their_first_steps(trial, tmp_path, script):
+    pytest.importorskip("wandb")
+    obstacle = "note_obstacle(Obstacle('a simulator', Rung.REPLAY, is_certain=True))"
+    set_up = f"""{LOG_AND_WAIT}
+from seamark._base.ladder import Obstacle, Rung
+from seamark._state.known_losses import note_obstacle
+wandb.init()
+wandb.log({{'before': 1}})"""
+    write(script, set_up, step=f"{obstacle}; log_and_wait(4 * epoch + step)")
+    variables = OFFLINE | {"HOME": str(tmp_path), "TMPDIR": str(tmp_path)}
+    assert [trial(tmp_path, script, variables=variables, kill_at=at) for at in (13, 0)] == [KILLED, 0], read(tmp_path)
+    assert "falls back to a replay" in read(tmp_path)
+    expected = {"W&B: runs": 1, "W&B: before at step 0": "1"}
+    expected |= {f"W&B: count at step {count + 1}": str(count) for count in range(12)}
+    expected |= {f"W&B: label at step {count + 1}": f'"point-{count}-end"' for count in range(12)}
+    assert points_by_step(tmp_path) == expected
+
+
 def test_a_resume_says_that_wandb_numbers_the_points_that_it_takes_from_tensorboard(trial, tmp_path, script):
     pytest.importorskip("wandb")
     set_up = "import wandb\nwandb.init(sync_tensorboard=True)"

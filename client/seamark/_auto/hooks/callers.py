@@ -80,7 +80,8 @@ def _unwatched_caller(caller: FrameType) -> str:
     is_direct = True
     for frame, _ in itertools.islice(traceback.walk_stack(caller), DEEPEST):
         module = str(frame.f_globals.get("__name__"))
-        if has_hooks(frame.f_code.co_filename):
+        # After pip install --target, a tracker has hooks like the script's own modules.
+        if has_hooks(frame.f_code.co_filename) and module.partition(".")[0] not in TRACKERS:
             break
         is_wrapper = module == "seamark._base.patching" or frame.f_code.co_name in WRAPPERS
         is_seamarks = is_direct and module.startswith("seamark") and not is_wrapper
