@@ -295,6 +295,29 @@ def test_a_trainer_is_replayed_although_it_could_find_its_own_checkpoint(trial, 
         assert read(out, name) == read(plain, name)
 
 
+WARM_UP = """\
+class WarmUp(Module):
+    def training_step(self, rows):
+        self.log("loss", loss := self.net(rows).square().mean())
+        return loss
+
+warm = WarmUp()
+warm.net, optimizer = build()
+quiet = {"enable_progress_bar": False, "enable_model_summary": False, "enable_checkpointing": False}
+first = lightning.Trainer(accelerator="cpu", max_epochs=1, log_every_n_steps=1, logger=trainer.logger, **quiet)
+first.fit(warm, torch.utils.data.DataLoader(torch.randn(12, 4), 4))
+model.net, optimizer = build()
+"""
+
+
+def test_a_replayed_trainer_keeps_the_rows_of_an_earlier_one_in_its_table(trial, out, script):
+    script.write_text(LIGHTNING.replace("trainer.fit(", f"{WARM_UP}trainer.fit("))
+    assert [trial(out, script, kill_at=at) for at in (AFTER_STEP_15, 0, 0)] == [KILLED, FELL, 0], read(out)
+    assert trial(plain := out.with_name("plain"), script, resumes=False) == 0, read(plain)
+    for name in ("result", "logs/lightning_logs/version_0/metrics.csv"):
+        assert read(out, name) == read(plain, name)
+
+
 TWO_LOOPS = """\
 import ctypes, torch
 from parts import build, finish, update

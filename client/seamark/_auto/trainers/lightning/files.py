@@ -117,10 +117,11 @@ class Files:
         return found
 
     def write(self) -> None:
-        """Records the logger versions and the initial checkpoint in the run record. Call it when training starts."""
+        """Records the logger versions, the initial checkpoint and the tables' rows. Call it when training starts."""
         if own_rank() == 0:
             versions = [logger.version for logger in self._numbered_loggers()]
-            self._recorded.note(self._note, {"versions": versions, "checkpoint": self._checkpoint})
+            rows = self._earlier.get("rows", [table.count for table in self._tables])
+            self._recorded.note(self._note, {"versions": versions, "checkpoint": self._checkpoint, "rows": rows})
 
     def packed(self) -> list[Any]:
         """Returns the number of written rows, the buffered rows and a checksum of the last row of each CSV log."""
@@ -132,9 +133,9 @@ class Files:
             table.go_back(*saved)
 
     def start_over(self) -> None:
-        """Removes all rows, because a run that has a state is replayed."""
-        for table in self._tables:
-            table.go_back(0, [])
+        """Removes this training's rows, because it is replayed. An earlier one may have rows in the same table."""
+        for table, count in zip(self._tables, self._earlier.get("rows", itertools.repeat(0)), strict=False):
+            table.go_back(count, table.packed()[1])
 
     def _read(self, directory: str) -> dict[str, Any]:
         notes = self._recorded.notes
@@ -167,18 +168,18 @@ class _Table:
     def __init__(self, writer: Any) -> None:
         self._writer, self._path = writer, Path(writer.metrics_file_path)
         rows = self._rows()
-        writer.metrics_keys, self._count = rows[0] if rows else [], len(rows[1:])
+        writer.metrics_keys, self.count = rows[0] if rows else [], len(rows[1:])
         self._last = _checksum_of(rows[-1]) if rows[1:] else 0
 
     def save(self, save: Callable[[], None]) -> None:
         waiting = list(self._writer.metrics)
         save()
-        self._count += len(waiting)
+        self.count += len(waiting)
         self._last = _checksum_of(waiting[-1].values()) if waiting else self._last
 
     def packed(self) -> tuple[int, list[dict[str, Any]], int]:
         waiting = [{name: _number(value) for name, value in row.items()} for row in self._writer.metrics]
-        return self._count, waiting, self._last
+        return self.count, waiting, self._last
 
     def go_back(self, count: int, waiting: list[Mapping[str, Any]], last: int = 0) -> None:
         rows = self._rows()[: 1 + count]
@@ -198,7 +199,7 @@ class _Table:
                 run.outputs.aside.cut(spelled(str(self._path)), start, end)
             else:
                 Aside(RunRecord({})).cut(str(self._path), start, end, repeated_from=0)
-        self._count, self._writer.metrics = len(rows[1:]), list(map(dict, waiting))
+        self.count, self._writer.metrics = len(rows[1:]), list(map(dict, waiting))
 
     def _rows(self) -> list[list[str]]:
         if not self._path.exists():
