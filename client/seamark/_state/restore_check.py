@@ -67,7 +67,7 @@ class VariableComparison:
     def _same_node(self, saved: Any, now: Any) -> bool:
         words = {node[0] if type(node) is tuple else None for node in (saved, now)}
         # What a snapshot leaves out is named elsewhere, and an iterator compares its batches.
-        if words & {"left", "iterator", "member", "read"} or words in ({"old"}, {"alias"}):
+        if words & {"left", "iterator", "member", "read", "weak"} or words in ({"old"}, {"alias"}):
             return True
         # A function is restored as the very object that its module has, which an earlier loop may have defined.
         if words == {"object", "old"} and saved[0] == "object" and "__closure__" in saved[2].get(SLOTS, [()])[0]:

@@ -23,6 +23,7 @@ WAYS = {
     "prefetched_early": LOADERS,
     "prefetched_wrapper": ["plain", "workers", "persistent"],
     "abandoned_wrappers": ["persistent"],
+    "registered_passes": ["plain"],
     "one_ahead_by_hand": ["plain", "workers"],
     "prefetched_far": ["plain", "workers"],
     "numbered": LOADERS,

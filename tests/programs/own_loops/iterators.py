@@ -9,6 +9,7 @@ import itertools
 import mmap
 import random
 import sys
+import weakref
 import zlib
 from pathlib import Path
 
@@ -197,6 +198,15 @@ def abandoned_wrappers():
         earlier = prefetcher
         prefetcher = Prefetcher(loader)
     note(earlier.coming)
+
+
+def registered_passes():
+    """Each pass adds a weak reference to its loader to a list, as with Accelerate."""
+    loaders, active = [new_loader(), new_loader()], []
+    for epoch in range(4):
+        active = [*active, weakref.ref(loaders[epoch % 2])]
+        for batch in active[epoch // 2]():
+            train(len(active) * batch)
 
 
 def prefetched_far():

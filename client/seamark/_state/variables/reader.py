@@ -341,6 +341,8 @@ class VariableReader:
         word, *details = saved
         if word == "old":
             return self._old(*details)
+        if word == "weak":
+            return weakref.ref(self._old(*details))
         if word == "atom":
             return _atom(*details)
         if word == "left":

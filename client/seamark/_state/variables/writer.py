@@ -5,6 +5,7 @@ This is a stored format. A *value* is a scalar, or a tuple that begins with one 
 =======  ============================  ======================================================================
 atom     name, plain data              one of ``kinds.ATOMS``, a member of an enum, or a sentinel
 old      path                          an object of the baseline
+weak     path                          a weak reference to such an object
 new      number                        an entry of "nodes", which several values may share
 left     size, perhaps True            stays as the new process has it. With None, nothing is lost by that. True marks
                                        data, as opposed to an object of a library
@@ -324,6 +325,8 @@ class VariableWriter:
             return _atom(thing)
         if old := self._baseline.node_of(thing) or self._baseline.twin_of(thing):
             return "old", old.path
+        if type(thing) is weakref.ref and thing.__callback__ is None and (old := self._baseline.node_of(thing())):
+            return "weak", old.path
         if node := self._packer.member(thing) or self._node_of_input(thing, kind):
             self._written[id(thing)] = len(self.nodes), thing
             self.nodes.append(node)
