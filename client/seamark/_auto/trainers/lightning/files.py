@@ -11,7 +11,7 @@ import contextlib
 import csv
 import itertools
 import os
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -181,7 +181,7 @@ class _Table:
         waiting = [{name: _number(value) for name, value in row.items()} for row in self._writer.metrics]
         return self.count, waiting, self._last
 
-    def go_back(self, count: int, waiting: list[Mapping[str, Any]], last: int = 0) -> None:
+    def go_back(self, count: int, waiting: Sequence[Mapping[str, Any]], last: int = 0) -> None:
         rows = self._rows()[: 1 + count]
         self._last = _checksum_of(rows[-1]) if rows[1:] else 0
         run = current_run()
