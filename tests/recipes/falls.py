@@ -19,7 +19,6 @@ OBSTACLES = {
     ("side_data", "queue"): r"thread|queue",
     ("side_data", "process"): r"process|child|queue",
     ("memory", "t_strings"): r"\bmemory\b|Template",
-    ("memory", "function"): r"\bmemory\b",
 }
 """The choices whose state no snapshot has to hold, and what a message about each has to name."""
 

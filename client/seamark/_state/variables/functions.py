@@ -1,7 +1,7 @@
 """Restores the functions that a loop has made or chosen, such as the lambda of an LR scheduler of a later stage.
 
 A saved state has no code. It can only name code that the new process has loaded already, and only that of the script
-itself or of `LIBRARIES`.
+itself, of `LIBRARIES`, or of `MATHEMATICS`.
 """
 
 from __future__ import annotations
@@ -9,11 +9,12 @@ from __future__ import annotations
 import dis
 import functools
 import inspect
+import math
 import sys
 import traceback
 import zlib
 from collections.abc import Mapping
-from types import CodeType, FunctionType
+from types import BuiltinFunctionType, CodeType, FunctionType
 from typing import Any
 
 import torch
@@ -28,6 +29,8 @@ LIBRARIES = (
     torch.utils.data.default_collate.__module__,
 )
 """Library modules whose functions may be restored, because they only compute learning rates, averages and batches."""
+MATHEMATICS = {"torch": torch._C._VariableFunctions, "torch.nn.functional": torch.nn.functional, "math": math}
+"""The namespaces whose public functions are saved by their names. The keys are stored."""
 
 CodeName = tuple[str, str, int]
 """A module, a qualified name, and a checksum that tells lambdas apart. It is a stored format."""
@@ -42,6 +45,22 @@ def is_restorable(thing: object) -> bool:
     # The wrapper that an LR scheduler puts around ``optimizer.step`` has a weak reference, and only sets a flag.
     is_wrapper = "__wrapped__" in vars(thing) and not is_training_file(thing.__code__.co_filename)
     return not is_wrapper and _is_allowed(thing.__globals__.get("__name__", ""), thing.__code__)
+
+
+def mathematical_name(thing: Any) -> tuple[str, str] | None:
+    """Returns the namespace and the name of a function of `MATHEMATICS`, such as ``torch.cos``, and otherwise None."""
+    if type(thing) not in (FunctionType, BuiltinFunctionType):
+        return None
+    names = ((namespace, thing.__name__) for namespace in MATHEMATICS)
+    return next((name for name in names if mathematical_function(*name) is thing), None)
+
+
+def mathematical_function(namespace: str, name: str) -> Any:
+    """Returns the function for a result of `mathematical_name`, or None if this process has none."""
+    if namespace not in MATHEMATICS or name.startswith("_"):
+        return None
+    found = getattr(MATHEMATICS[namespace], name, None)
+    return found if type(found) in (FunctionType, BuiltinFunctionType) else None
 
 
 def inside_no_grad(thing: Any) -> FunctionType | None:

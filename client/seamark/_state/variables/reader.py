@@ -650,6 +650,8 @@ def _atom(name: str, plain: Any) -> Any:
     if name == "enum":
         kind = kinds.find_loaded(*plain[:2])
         return _kept(kind.__members__.get(plain[2], MISSING) if isinstance(kind, enum.EnumType) else MISSING)
+    if name == "function":
+        return _kept(functions.mathematical_function(*plain) or MISSING)
     if name == "sentinel":
         found = kinds.find_loaded(*plain)
         return _kept(found if type(found) in kinds.SENTINELS else MISSING)

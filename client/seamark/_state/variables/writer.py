@@ -3,7 +3,7 @@
 This is a stored format. A *value* is a scalar, or a tuple that begins with one of these words:
 
 =======  ============================  ======================================================================
-atom     name, plain data              one of ``kinds.ATOMS``, a member of an enum, or a sentinel
+atom     name, plain data              one of ``kinds.ATOMS``, a member of an enum, a sentinel, or a function of torch
 old      path                          an object of the baseline
 weak     path                          a weak reference to such an object
 new      number                        an entry of "nodes", which several values may share
@@ -269,13 +269,13 @@ class VariableWriter:
         return not _is_wrapper(hooks[handle.id])
 
     def _is_lost_function(self, thing: Any) -> bool:
-        """Whether ``thing`` is a library function, such as ``F.gelu``, that a saved state may not refer to."""
+        """Whether ``thing`` is a library function, such as ``torch.load``, that a saved state may not refer to."""
         if type(thing) is types.BuiltinFunctionType:
             is_of_library = isinstance(thing.__self__, types.ModuleType | None)
         else:
             is_function = type(thing) is types.FunctionType and not functions.is_restorable(thing)
             is_of_library = is_function and "<locals>" not in thing.__code__.co_qualname
-        return is_of_library and not self._baseline.node_of(thing)
+        return is_of_library and not self._baseline.node_of(thing) and not functions.mathematical_name(thing)
 
     def _add_whole(self, path: Path, thing: Any, part: str) -> None:
         found = self._within(path, lambda whole: self._part(whole, part), thing)
@@ -335,6 +335,8 @@ class VariableWriter:
             return "atom", "sentinel", (thing.__module__, thing.__name__)
         if kind is Kind.OF_PROCESS and (kinds.is_unreadable_data(thing) or kinds.sign_of_opaque(thing)):
             return self._left(thing)
+        if name := functions.mathematical_name(thing):
+            return "atom", "function", name
         inner = functions.inside_no_grad(thing)
         is_of_process = (kind is Kind.OF_PROCESS or _is_wrapper(thing)) and not functions.is_restorable(inner or thing)
         if is_of_process or self._baseline.is_closed(thing):

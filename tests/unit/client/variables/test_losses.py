@@ -80,7 +80,7 @@ KNOWN = {
     "an item in the place of a number": ("slots", lambda root: root.slots.__setitem__(0, match())),
     "a new long list": ("last", lambda root: setattr(root, "last", [(n, image()) for n in range(300)])),
     "a match": ("last", lambda root: setattr(root, "last", match())),
-    "a function of a library": ("function", lambda root: setattr(root, "function", nn.functional.gelu)),
+    "a function of a library": ("function", lambda root: setattr(root, "function", torch.linalg.norm)),
     "a text in memory": ("log", lambda root: root.log.write("a")),
     "a running hash": ("digest", lambda root: root.digest.update(b"a")),
     "a sparse tensor": ("sparse", lambda root: root.sparse.mul_(2)),
@@ -88,7 +88,7 @@ KNOWN = {
 NAMED = {
     "the last batch": ("last", lambda root: setattr(root, "last", {"image": image(), "label": 1})),
     "a list of a library": ("engine.seen", lambda root: root.engine.seen.append(match())),
-    "a library's cached function": ("engine.function", lambda root: setattr(root.engine, "function", torch.tanh)),
+    "a library's cached function": ("engine.function", lambda root: setattr(root.engine, "function", torch.fft.fft)),
     "the cache of a data set": ("samples.cache", lambda root: root.samples.cache.update({(0,): image()})),
     "a number beside a task": ("items", lambda root: root.items.append((1, concurrent.futures.Future()))),
 }

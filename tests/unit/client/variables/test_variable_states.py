@@ -10,6 +10,7 @@ import copy
 import dataclasses
 import datetime
 import enum
+import math
 import random
 import sys
 import types
@@ -158,7 +159,13 @@ def test_a_file_can_neither_call_nor_import_nor_make_what_it_likes(name: tuple[s
     assert SUSPECTS.lost == ("root['harm']",)
 
 
-@pytest.mark.parametrize("function", [nn.functional.gelu, nn.functional.silu, torch.tanh])
+@pytest.mark.parametrize("function", [nn.functional.gelu, nn.functional.silu, torch.tanh, math.sqrt])
+def test_a_mathematical_function_that_the_loop_has_chosen_is_restored(function) -> None:
+    new = through_a_fault(lambda: {"act": torch.relu}, lambda old: old.update(act=function))
+    assert (new, SUSPECTS.lost) == ({"act": function}, ())
+
+
+@pytest.mark.parametrize("function", [torch.linalg.norm, torch.load, nn.init.normal_])
 def test_a_function_of_a_library_that_the_loop_has_chosen_is_named_as_lost(function) -> None:
     new = through_a_fault(lambda: {"act": torch.relu, "n": 0}, lambda old: old.update(act=function, n=1))
     assert new == {"act": torch.relu, "n": 1}
@@ -171,7 +178,7 @@ def test_what_a_library_has_set_with_a_function_at_its_first_use_stays_unset() -
         layer.chosen = None
         return layer
 
-    new = through_a_fault(make, lambda old: vars(old).update(chosen="tanh", function=torch.tanh, p=0.25))
+    new = through_a_fault(make, lambda old: vars(old).update(chosen="tanh", function=torch.fft.fft, p=0.25))
     assert (new.chosen, hasattr(new, "function"), new.p) == (None, False, 0.25)
 
 
