@@ -158,6 +158,15 @@ def test_a_parent_with_the_same_settings_gives_the_same_result_in_another_direct
     assert not home.files("_seamark.parent-*")
 
 
+@pytest.mark.parametrize(("gain", "rest"), [(3.0, ". Changed: config.json"), (1.0, "")], ids=["kept", "undone"])
+def test_a_child_names_the_edits_since_the_checkpoint_and_not_since_a_refused_job(home, gain, rest):
+    assert home.run(kill_at=IN_SECOND_EPOCH + 1) == KILLED
+    assert home.run(gain=3.0) == ABORTED, home.text
+    assert "Changed since the state was saved: config.json" in home.text
+    assert home.child(gain=gain) == 0, home.text
+    assert re.search(r"this run starts from step \d+ of _seamark-\w+([^;\n]*)", home.text)[1] == rest
+
+
 def test_a_log_that_a_sibling_has_changed_gets_the_lines_of_the_parent_back(home):
     assert home.run(options=KEPT, epochs=1) == 0
     (first,) = home.path.glob("_seamark-*")

@@ -100,6 +100,26 @@ def test_an_edit_that_acts_after_the_backward_pass_stops_the_job(trial, out, scr
     assert "gradients 1.1 times as large" in read(out)
 
 
+def test_another_clipping_in_a_configuration_file_stops_the_job(trial, out, script):
+    setup = """
+import json
+limit = json.load(open("../limits.json"))["norm"]
+def update(optimizer, loss):
+    optimizer.zero_grad()
+    loss.backward()
+    torch.nn.utils.clip_grad_norm_(model.parameters(), limit)
+    optimizer.step()
+"""
+    write(script, setup, end=STOPS)
+    limits = out.with_name("limits.json")
+    limits.write_text('{"norm": 0.02}')
+    assert trial(out, script) == 143, read(out)
+    assert trial(out, script, ends_job=True) == 0
+    limits.write_text('{"norm": 0.002}')
+    assert [trial(out, script, restarts_freely=True) for _ in range(2)][-1] == ABORTED, read(out)
+    assert "after a change of" in read(out)
+
+
 def test_a_noisy_run_continues_after_a_new_comment(trial, out, script):
     write(script, scale=SURE_NOISE, end=STOPS)
     stop_and_edit(trial, out, script, "finish(model)", "finish(model)  # done")

@@ -18,7 +18,7 @@ from seamark._auto.files.journal import Journal, ancestors
 from seamark._auto.hooks import loggers
 from seamark._auto.phases import stage_of_loop
 from seamark._auto.record import input_files, names
-from seamark._auto.record.events import TrainingStarted, Writing, only
+from seamark._auto.record.events import DamagedRecord, Event, TrainingStarted, Writing, only, read_events
 from seamark._auto.record.fingerprint import (
     DRAWS,
     LENGTH,
@@ -130,13 +130,26 @@ class Experiment:
 
 def edits_since(script: ScriptRun, number: int, saved_at: float) -> list[str]:
     """Names what the user has changed since an earlier job saved a state of the loop ``number`` at ``saved_at``."""
-    # A later start may have had the edit already, and have ended before it saved anything.
-    starts = (each for each in only(TrainingStarted, script.record.read()) if each.number == number)
-    before = [each for each in starts if each.fingerprint and each.at <= saved_at]
-    if not before or not before[-1].fingerprint or before[-1].job == script.record.job:
+    start = _start_before(script.record.read(), number, saved_at)
+    if not start or not start.fingerprint or start.job == script.record.job:
         return []
     now = RunFingerprint(sources=script.sources.checksums, variables=script.sources.variables())
-    return edits_between(before[-1].fingerprint, now)
+    return edits_between(start.fingerprint, now)
+
+
+def fingerprint_at(run: str, number: int, saved_at: float) -> RunFingerprint | None:
+    """Returns the fingerprint with which the run in ``run`` has saved a state of the loop ``number``, if known."""
+    try:
+        start = _start_before(read_events(run), number, saved_at)
+    except (OSError, DamagedRecord):
+        return None
+    return start.fingerprint if start else None
+
+
+def _start_before(events: list[Event], number: int, saved_at: float) -> TrainingStarted | None:
+    # A later start may have had an edit already, and have ended before it saved anything.
+    starts = (each for each in only(TrainingStarted, events[::-1]) if each.number == number)
+    return next((each for each in starts if each.fingerprint and each.at <= saved_at), None)
 
 
 def _with_seed_or_draws(built: Mapping[str, str], sources: Sources) -> dict[str, str]:

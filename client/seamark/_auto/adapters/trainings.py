@@ -10,7 +10,7 @@ from collections.abc import Iterable, Mapping
 
 from seamark._auto.adapters import user_changes
 from seamark._auto.adapters.attaching import Unsupported
-from seamark._auto.adapters.experiments import Experiment, edits_since
+from seamark._auto.adapters.experiments import Experiment, edits_since, fingerprint_at
 from seamark._auto.adapters.leaks import escape_leak
 from seamark._auto.adapters.one_name import paths_in_script, rename_in_script
 from seamark._auto.adapters.same_code import FAILED, check_code
@@ -274,6 +274,9 @@ class RecordedTraining(TrainerRecord):
         """Applies the user's changes to the state of a parent, and names those to any other."""
         before, now = self._fingerprints
         if self._script.parent and self._is_of_parent and self.is_last_saved:
+            if own_rank() == 0:
+                saved_at = saved.get("taken_at", 0.0)
+                before = fingerprint_at(self._script.parent.run, self._event.number, saved_at) or before
             user_changes.apply_changes(self._script.parent, state, saved, before, now)
             state.state.settings.first = self._first_settings
             # A restored path, such as that of the best checkpoint, has to lead to this run's copy.

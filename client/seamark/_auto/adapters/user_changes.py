@@ -110,7 +110,7 @@ def apply_changes(
             failed.append("the new seed or initialization, because the weights and the RNG state are the parent's")
     if own_rank() == 0:
         start = f"this run starts from step {parent.step} of {shown_path(parent.run)}"
-        tell_user(f"{start}. Changed: {'; '.join(changes)}" if changes else f"{start}, with the same settings")
+        tell_user(f"{start}. Changed: {'; '.join(changes)}" if changes else start)
     if files := sorted(os.path.normpath(path) for path in (*saved.get("updated_files", ()), *saved.get("streams", ()))):
         tell_user(f"these files of the parent are not taken back to the step of its checkpoint: {some(files, ', ')}")
     if failed and own_rank() == 0:

@@ -347,9 +347,9 @@ class Descent:
             self._files.end()
 
     @property
-    def is_edited(self) -> bool:
-        """Whether the user has changed the script or its variables since the state was saved."""
-        return bool(self._edits)
+    def edits(self) -> list[str]:
+        """The files and variables that the user has changed since the state was saved."""
+        return self._edits
 
     def settle(self, verdict: ResumeVerdict, doubt: Doubt, *, is_together: bool) -> ResumeVerdict:
         """Returns ``verdict``, or the difference that ``doubt`` has if a second resume shows that it is no noise.

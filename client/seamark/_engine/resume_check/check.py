@@ -174,8 +174,8 @@ class ResumeChecker:
     def _judged(self, findings: Mapping[int, tuple[Finding, Finding]]) -> tuple[ResumeVerdict, Doubt]:
         usual = {rank: each[0] for rank, each in findings.items()}
         strict = {rank: each[1] for rank, each in findings.items()}
-        resume = self._ranks, self._resumed_from, self._source
-        return verdict_of(usual, *resume), doubt_of(strict, *resume, is_edited=self._descent.is_edited)
+        resume = self._ranks, self._resumed_from, self._source, self._descent.edits
+        return verdict_of(usual, *resume), doubt_of(strict, *resume)
 
     def _fall_if_wrong(self, verdict: ResumeVerdict, doubt: Doubt, *, is_together: bool) -> None:
         # Ctrl-C may have cut a step short, and the user has asked for another batch size.

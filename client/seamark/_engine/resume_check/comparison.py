@@ -77,8 +77,13 @@ def with_known_loss(finding: Finding, resumed_from: int) -> Finding:
     return finding._replace(differences=[loss, *finding.differences])
 
 
-def verdict_of(findings: Mapping[int, Finding], ranks: int, resumed_from: int, source: str) -> ResumeVerdict:
-    """Combines the findings, which are keyed by rank. ``ranks`` is the world size."""
+def verdict_of(
+    findings: Mapping[int, Finding], ranks: int, resumed_from: int, source: str, edits: Sequence[str] = ()
+) -> ResumeVerdict:
+    """Combines the findings, which are keyed by rank.
+
+    ``ranks`` is the world size, and ``edits`` names what the user has changed since the state was saved.
+    """
     checked = {rank: finding for rank, finding in findings.items() if finding.pairs}
     compared = {before.step for each in checked.values() for before, _ in each.pairs if before.is_of_step}
     simulators = tuple(dict.fromkeys(name for each in findings.values() for name in each.simulators))
@@ -102,7 +107,7 @@ def verdict_of(findings: Mapping[int, Finding], ranks: int, resumed_from: int, s
     else:
         outcome = NOT_CHECKED
         text = f"not checked, because {findings[rank].why_not}"
-    text = ". ".join([text, *_remarks(outcome, proofs, lost, possible, simulators)])
+    text = ". ".join([text, *_remarks(outcome, lost, possible, simulators), *_causes(proofs, lost, possible, edits)])
     before, again = (tuple(filter(None, (loss_of(pair[side]) for pair in findings[rank].pairs))) for side in range(2))
     count = len(compared)
     return ResumeVerdict(resumed_from, outcome, text, source, count, differs_at, rank, lost, possible, before, again)
@@ -134,9 +139,7 @@ def _described(differences: Sequence[Difference]) -> str:
     return KNOWN_LOSS if KNOWN_LOSS in texts else "; ".join(texts)
 
 
-def _remarks(
-    outcome: str, proofs: Sequence[Difference], lost: Sequence[str], possible: Sequence[str], simulators: Sequence[str]
-) -> Iterator[str]:
+def _remarks(outcome: str, lost: Sequence[str], possible: Sequence[str], simulators: Sequence[str]) -> Iterator[str]:
     """Yields the sentences that follow the result of the comparison."""
     if lost:
         yield f"Not restored: {some(lost, ', ')}"
@@ -145,7 +148,15 @@ def _remarks(
     # Only identical losses clear the suspects: a normalization can shrink the effect of lost state to that of noise.
     if possible and outcome != IDENTICAL:
         yield f"Snapshots may not cover: {some(possible, ', ')}"
-    if proofs and not lost:
+
+
+def _causes(
+    proofs: Sequence[Difference], lost: Sequence[str], possible: Sequence[str], edits: Sequence[str]
+) -> Iterator[str]:
+    """Yields a sentence on the likely cause of a difference. It is a guess only if nothing is known."""
+    if proofs and edits:
+        yield f"Changed since the state was saved: {some(edits, ', ')}"
+    elif proofs and not lost:
         if any(each.text in (OTHER_WEIGHTS, OTHER_OPTIMIZER) for each in proofs):
             yield "Code that runs after the restore may have changed it"
         elif not possible:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 import zlib
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from seamark._engine.resume_check.comparison import Finding, first_proofs, verdict_of
@@ -38,19 +38,21 @@ class Doubt(NamedTuple):
     bits: Bits = ()
 
 
-def doubt_of(findings: Mapping[int, Finding], ranks: int, resumed_from: int, source: str, *, is_edited: bool) -> Doubt:
+def doubt_of(
+    findings: Mapping[int, Finding], ranks: int, resumed_from: int, source: str, edits: Sequence[str]
+) -> Doubt:
     """Combines findings that presume a deterministic run. The other arguments are as in `verdict_of`."""
     pairs = [pair for _, finding in sorted(findings.items()) for pair in finding.pairs]
     if any(is_other(MACHINE, before, now) for before, now in pairs):
         return Doubt()
     # Two processes on a GPU may choose the same kernels as each other, but not as the first one. An edit is likelier.
-    if any(now.on_gpu for _, now in pairs) and not is_edited:
+    if any(now.on_gpu for _, now in pairs) and not edits:
         return Doubt()
     bits: dict[str, int] = {}
     for _, now in pairs:
         for name, value in _values_of(now):
             bits[name] = zlib.crc32(repr(value).encode(), bits.get(name, 0))
-    verdict = verdict_of(findings, ranks, resumed_from, source)
+    verdict = verdict_of(findings, ranks, resumed_from, source, edits)
     _, proofs = first_proofs(findings) or (0, [])
     is_rarely_noise = any(each.subject is Subject.LOSS for each in proofs) or any(
         _has_other_norm(before, now) for before, now in pairs if now.step == verdict.differs_at

@@ -452,6 +452,14 @@ def test_a_known_loss_differs_and_blames_nothing_else(again):
     )
 
 
+@pytest.mark.parametrize(
+    ("errors", "end"), [({107: 0.312}, "before 2.1. Changed since the state was saved: a.yaml"), ({}, ": identical")]
+)
+def test_a_known_edit_replaces_the_guess_at_a_cause(errors, end):
+    finding = compare(first_pass(), with_errors(first_pass(), errors), RESUMED)
+    assert verdict_of({0: finding}, 1, RESUMED, "disk", ["a.yaml"]).text.endswith(end)
+
+
 def test_a_trace_without_indices_is_read():
     record = [RESUMED, [0.01], DIGESTS, [2.0], 1e-7, False, None, 0.0, batches_of(1, first_number=5)]
     body = msgspec.msgpack.encode({"run": "run", "ranks": 1, "records": [record], "gpu": "A100"})
