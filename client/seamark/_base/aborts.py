@@ -29,7 +29,7 @@ class OtherExperiment(RunRefused):
         return cls(
             f"{finding}. The state is kept: undo the change to resume it, or add --accept-difference if the change is "
             f"harmless. To continue from that state as a new run with the change, add {shlex.join(options)}. To delete "
-            "it and begin anew, add --from-scratch",
+            "it and repeat the run from its start, add --from-scratch",
             options,
         )
 

@@ -118,6 +118,17 @@ def test_another_experiment_gets_a_command_for_a_child_and_one_to_begin_anew():
     assert lines == [
         "to continue as a new run:",
         "  seamark run --resume-from 'my runs' --auto-resume train.py --from-scratch",
-        "to begin anew:",
+        "to start from the parent's checkpoint again:",
         "  seamark run --from-scratch --auto-resume --resume-from old train.py --from-scratch",
+        "to begin anew, which deletes the parent's state if this was its command:",
+        "  seamark run --from-scratch --auto-resume train.py --from-scratch",
     ]
+
+
+@pytest.mark.parametrize(
+    ("options", "count"), [("", 4), ("--resume-step 4", 4), ("--resume_from=old --resume-step 4", 6)]
+)
+def test_the_command_to_begin_anew_names_no_saved_step(options: str, count: int) -> None:
+    command = Command(f"seamark run {options} train.py --resume-from own".split(), 3)
+    lines = suggestion(Note("it differs", messages.OTHER_EXPERIMENT, ("--resume-from", "new")), command)
+    assert (len(lines), lines[-1]) == (count, "  seamark run --from-scratch train.py --resume-from own")

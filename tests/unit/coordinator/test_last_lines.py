@@ -5,6 +5,9 @@ from __future__ import annotations
 import pytest
 
 from seamark._protocol.messages import (
+    OTHER_EXPERIMENT,
+    STOPPED_AS_DIFFERENT,
+    AbortJob,
     JobProgress,
     RankReport,
     Reached,
@@ -79,6 +82,20 @@ OPEN = "13 finished steps are lost: the emergency checkpoint of step 20 was not 
 def test_the_lines_name_the_step_the_loss_and_the_command(reports: list[Report], step: int, loss: str) -> None:
     expected = [f"the newest saved state is step {step} in /d", loss, "to resume, run: seamark run t.py"]
     assert lines_of(stopping([*begins(), *reports]), "seamark run t.py") == expected
+
+
+@pytest.mark.parametrize("code", [OTHER_EXPERIMENT, STOPPED_AS_DIFFERENT])
+@pytest.mark.parametrize(
+    ("reports", "losses"),
+    [([ends(11)], []), ([LAST], [OPEN]), ([SaveReport("/d", 20), ends(23)], ["3 finished steps are lost"])],
+)
+def test_the_steps_of_a_refused_resume_are_no_loss(code: str, reports: list[Report], losses: list[str]) -> None:
+    bench = Bench()
+    bench.run(wrapped=False)
+    bench.send(AbortJob("job", "job/0", "g0r0", "it differs", code))
+    bench.exit(0, 3)
+    tell(bench, [*begins(), *reports])
+    assert lines_of(bench)[1:] == losses
 
 
 def test_each_training_counts_its_own_steps() -> None:

@@ -26,7 +26,6 @@ from seamark._protocol.codec import ProtocolError
 from seamark._protocol.messages import (
     IS_OTHERWISE_BUSY,
     SILENT_HOST,
-    STOPPED_AS_DIFFERENT,
     CoordinatorStatus,
     FollowJob,
     Incidents,
@@ -43,7 +42,7 @@ from seamark._protocol.messages import (
 )
 from seamarkd.cli.job_history import PastJob, inherited_difference
 from seamarkd.cli.run.debugger_prompt import interrupt_prompt
-from seamarkd.cli.run.job_end import Command, exit_code, saved_lines, suggestion
+from seamarkd.cli.run.job_end import ENDS_AGAIN, Command, exit_code, saved_lines, suggestion
 from seamarkd.cli.run.job_signals import JobSignals
 from seamarkd.cli.run.launchers import PROGRAM
 from seamarkd.cli.run.nonblocking_output import drain_stderr, in_background
@@ -371,7 +370,7 @@ class Follower:
         step = status.checks.continues_from
         inherited = inherited_difference(self.earlier_jobs(), step) if step else ""
         # The result of a job that was stopped for its difference says the same.
-        own = "" if status.end_code == STOPPED_AS_DIFFERENT else difference_of(status)
+        own = "" if status.end_code in ENDS_AGAIN else difference_of(status)
         for difference in filter(None, (inherited, own)):
             self._print(styled((f"warning: {difference}", "yellow")))
 

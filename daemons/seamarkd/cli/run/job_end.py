@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from seamark._protocol import messages
 from seamark._protocol.messages import JobStatus, Note
-from seamarkd.cli.run.next_command import command_line, with_half_batch, with_options
+from seamarkd.cli.run.next_command import command_line, with_half_batch, with_options, without_parent
 from seamarkd.exit_codes import ABORTED, FAILED, INTERRUPTED, SUCCEEDED, TERMINATED, UNREACHABLE
 
 FROM_SCRATCH = "--from-scratch"
@@ -54,9 +54,23 @@ def suggestion(note: Note, command: Command | None) -> list[str]:
     if not command or not line:
         return []
     if note.code == messages.OTHER_EXPERIMENT:
-        anew = command.as_suggested(Note(note.text, options=(FROM_SCRATCH,)))
-        return ["to continue as a new run:", f"  {line}", "to begin anew:", f"  {anew}"]
+        return ["to continue as a new run:", f"  {line}", *_how_to_begin_anew(command)]
     return [f"  {line}"]
+
+
+def _how_to_begin_anew(command: Command) -> list[str]:
+    from_scratch = Note("", options=(FROM_SCRATCH,))
+    again = command.as_suggested(from_scratch)
+    argv = without_parent(command.argv, command.script_words)
+    if not argv:
+        return ["to begin anew:", f"  {again}"]
+    # Without --resume-from, the command may be the parent's own.
+    return [
+        "to start from the parent's checkpoint again:",
+        f"  {again}",
+        "to begin anew, which deletes the parent's state if this was its command:",
+        f"  {Command(argv, command.script_words).as_suggested(from_scratch)}",
+    ]
 
 
 def saved_lines(

@@ -53,6 +53,15 @@ def with_options(argv: Sequence[str], script_words: int, options: Sequence[str])
     return [*argv[:start], *options, *_kept(words, replaced, is_leaving_out=is_leaving_out), *argv[end:]]
 
 
+def without_parent(argv: Sequence[str], script_words: int) -> list[str]:
+    """Returns the arguments of ``seamark run`` without ``--resume-from``; empty if they don't have it."""
+    start = argv.index("run") + 1
+    end = len(argv) - script_words
+    if all(_name_of(word) != "--resume-from" for word in argv[start:end]):
+        return []
+    return [*argv[:start], *_kept(argv[start:end], {"--resume-from"}, is_leaving_out=False), *argv[end:]]
+
+
 def with_half_batch(argv: Sequence[str], script_words: int) -> list[str]:
     """Returns ``argv`` with half the batch size and twice the accumulation, if the script's arguments have both.
 

@@ -10,6 +10,8 @@ from seamark._protocol.messages import (
     IS_RUNNING,
     IS_SAVING,
     IS_STALLED,
+    OTHER_EXPERIMENT,
+    STOPPED_AS_DIFFERENT,
     JobStatus,
     Note,
     Protection,
@@ -108,7 +110,13 @@ def _last_lines(job: Job) -> list[Note]:
     checkpoint = 0 if job.script.tracked else job.saves.checkpoint
     if job.saves.unread and not (job.saves.disks or job.saves.trainings or checkpoint) and job.state != "SUCCEEDED":
         return [Note(f"it is not known whether {job.saves.unread} has a checkpoint")]
-    lines = last_lines(job.saves.disks, job.saves.trainings, checkpoint, has_succeeded=job.state == "SUCCEEDED")
+    lines = last_lines(
+        job.saves.disks,
+        job.saves.trainings,
+        checkpoint,
+        has_succeeded=job.state == "SUCCEEDED",
+        is_refused=job.ending.code in (OTHER_EXPERIMENT, STOPPED_AS_DIFFERENT),
+    )
     if job.state != "FAILED":
         return lines
     if suspicion := job.restart.restore_errors.repeated_in(job.generation):

@@ -195,8 +195,13 @@ def saving(disks: Disks, trainings: Trainings, since: int = 0) -> SavingStep | N
     return None
 
 
-def last_lines(disks: Disks, trainings: Trainings, checkpoint: int, *, has_succeeded: bool) -> list[Note]:
-    """Returns the closing lines for an ended job: what was saved, what was lost, and how to resume."""
+def last_lines(
+    disks: Disks, trainings: Trainings, checkpoint: int, *, has_succeeded: bool, is_refused: bool = False
+) -> list[Note]:
+    """Returns the closing lines for an ended job: what was saved, what was lost, and how to resume.
+
+    ``is_refused`` says that the job has ended because its resume was not the same training.
+    """
     if has_succeeded:
         disks = of_ranks(disks)
     saved = {name for name, disk in disks.items() if disk.step >= 0}
@@ -211,6 +216,9 @@ def last_lines(disks: Disks, trainings: Trainings, checkpoint: int, *, has_succe
     # Nothing is known of a directory that the ranks have not yet looked into.
     known = {name: disks[name] if name else Disk() for name in trainings if not name or name in disks}
     own = saved & (known.keys() - {""})
+    if is_refused and own and not any(_has_tried_to_save(trainings[name], disk) for name, disk in known.items()):
+        # The job's steps have only tested the resume.
+        return lines
     # A framework or the script may count the steps of its checkpoints in another way.
     unless = ", unless another checkpoint has them" if saved - own else ""
     losses = [_loss(name, trainings[name], disk, unless, is_named=len(known) > 1) for name, disk in known.items()]
@@ -221,6 +229,10 @@ def last_lines(disks: Disks, trainings: Trainings, checkpoint: int, *, has_succe
         is_resumed = own or any(disk.is_resumed for disk in disks.values())
         lines.append(GOES_ON if is_resumed else Note("", RESUME_IF_LOADED))
     return lines
+
+
+def _has_tried_to_save(training: Training, disk: Disk) -> bool:
+    return disk.is_written or bool(disk.failure) or training.last_save > disk.step
 
 
 def _loss(name: str, training: Training, disk: Disk, unless: str, *, is_named: bool) -> str:
