@@ -24,6 +24,21 @@ for step in range(16):
 finish(model)
 """
 """``is_cold`` holds in the first step of a resumed process, because no snapshot has the state of the generator in C."""
+INSTALLED = """\
+import os, signal, torch
+
+def fit():
+    torch.manual_seed(0)
+    model = torch.nn.Linear(4, 1)
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    for step in range(16):
+        optimizer.zero_grad()
+        loss = model(torch.randn(4, 4)).square().mean() * float(os.environ["WEIGHT"])
+        loss.backward()
+        optimizer.step()
+        if step == 5:
+            os.kill(os.getpid(), signal.SIGTERM)
+"""
 AFTER_STEP_7 = 2 * 8
 NOISE = "(1 + int.from_bytes(os.urandom(3)) / 2**34)"
 SURE_NOISE = f"({NOISE} + 0.001 * is_cold)"
@@ -65,9 +80,21 @@ def test_a_noisy_run_pays_for_one_second_resume(trial, out, script):
     assert "falls back" not in read(out)
 
 
-def test_without_daemons_a_noisy_run_trains_on_at_once(trial, out, script):
-    write(script, scale=SURE_NOISE)
+def test_without_daemons_noisy_gradients_train_on_at_once(trial, out, script):
+    write(script, f"model[3].weight.register_hook(lambda x: x * {SURE_NOISE})")
     assert [trial(out, script, kill_at=AFTER_STEP_7), trial(out, script)] == [KILLED, 0], read(out)
+
+
+@pytest.mark.parametrize(
+    ("scale", "codes"), [(SURE_NOISE, [RESTARTS, 0]), ("(1 + 0.0005 * is_cold)", [RESTARTS, RESTARTS, 0])]
+)
+def test_without_daemons_the_next_job_is_the_second_resume(trial, out, script, scale, codes):
+    write(script, scale=scale)
+    assert trial(out, script, kill_at=AFTER_STEP_7) == KILLED
+    for code in codes:
+        assert trial(out, script, ends_job=True) == 0
+        assert trial(out, script) == code, read(out)
+    assert ("falls back" in read(out)) == (scale != SURE_NOISE)
 
 
 def stop_and_edit(trial, out: Path, script: Path, old: str, new: str) -> None:
@@ -118,6 +145,16 @@ def update(optimizer, loss):
     limits.write_text('{"norm": 0.002}')
     assert [trial(out, script, restarts_freely=True) for _ in range(2)][-1] == ABORTED, read(out)
     assert "after a change of" in read(out)
+
+
+def test_a_variable_of_an_installed_training_loop_is_an_edit(trial, out, script):
+    (folder := script.parent / "site-packages").mkdir()
+    (folder / "fitting.py").write_text(INSTALLED)
+    script.write_text(f"import sys\nsys.path.append({str(folder)!r})\nimport fitting\nfitting.fit()\n")
+    assert trial(out, script, variables={"WEIGHT": "1"}) == 143, read(out)
+    assert trial(out, script, ends_job=True) == 0
+    assert trial(out, script, variables={"WEIGHT": "1.001"}) == ABORTED, read(out)
+    assert "after a change of the environment variable WEIGHT" in read(out)
 
 
 def test_a_noisy_run_continues_after_a_new_comment(trial, out, script):

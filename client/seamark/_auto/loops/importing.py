@@ -93,6 +93,8 @@ def with_hooks(code: CodeType, source: bytes, module: str, loader: Any = None) -
             return code
         sites.update({site.name: site for site in found})
         if new:
+            if not is_own and (run := current_run()):
+                run.sources.add_variables(source)
             original_code.BY_FILE[path] = code
             HOOKED_FILES.add(path)
             _modules[path] = module

@@ -40,7 +40,7 @@ class RunFingerprint(msgspec.Struct):
     Attributes:
         built: by name, settings as text, and checksums, which begin with "#".
         sources: checksums of the arguments, and of the source and configuration files that the set-up has read.
-        variables: short checksums of the environment variables that these files name.
+        variables: short checksums of the environment variables that these files, or installed training loops, name.
         mentions: the results of `mention_of` for the words in these files that may name a checkpoint.
         inputs: samples of the data files.
         missed: the results of ``names.pattern_of`` for the base names that the set-up has tried to open in vain.
@@ -120,9 +120,13 @@ class Sources:
         if name not in self.checksums and len(self.checksums) < MOST_SOURCES:
             self.checksums[name] = zlib.crc32(content.removeprefix(codecs.BOM_UTF8).replace(b"\r\n", b"\n"))
             self._texts.append(content)
-            self._named.update(found.decode() for found in USES_VARIABLE.findall(content))
+            self.add_variables(content)
             words = filter(NAMES_CHECKPOINT.search, dict.fromkeys(WORD.findall(content)))
             self.mentions.update(itertools.islice(map(zlib.crc32, words), MOST_MENTIONS - len(self.mentions)))
+
+    def add_variables(self, content: bytes) -> None:
+        """Records the environment variables that a file names."""
+        self._named.update(found.decode() for found in USES_VARIABLE.findall(content))
 
     def variables(self, like: RunFingerprint | None = None) -> dict[str, int]:
         """Returns checksums of the environment variables named in the recorded files, or in ``like`` if given."""

@@ -368,13 +368,15 @@ class Descent:
             return doubt.difference if doubt.difference and not history.is_noisy else verdict
         if doubt.difference is None:
             return verdict
-        if ending.has_daemons() and history.add(entry, is_together=is_together):
+        # Without daemons, the user may have to start the script again, which only a likely difference is worth.
+        may_restart = ending.has_daemons() or (doubt.is_rarely_noise and not self._edits)
+        if may_restart and history.add(entry, is_together=is_together):
             self._files.take_back()
             text = (
                 f"step {doubt.difference.differs_at} differs slightly, so the run resumes again to see if that is noise"
             )
             again = replace(verdict, text=text, rung="same", restarts=True)
-            self._restart(again, self.rung, is_together=is_together, can_raise=False)
+            self._restart(again, self.rung, is_together=is_together, can_raise=is_together)
         # No second resume decides, and a mixture of two experiments is worse than a stop.
         return doubt.difference if self._edits and doubt.is_rarely_noise else verdict
 
