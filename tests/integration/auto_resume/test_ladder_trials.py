@@ -106,6 +106,26 @@ def test_a_wrong_resume_goes_to_the_anchor_first(trial, out, script):
     check_like_plain_python(trial, out, script)
 
 
+APPENDED_LOGS = """\
+for name in ("history", "older.out"):
+    with open(name, "a") as file:
+        file.write("epoch step loss\\n" * (file.tell() == 0))"""
+
+
+@pytest.mark.parametrize(("top", "rung"), [("", Rung.REPLAY), (SEEDED_IN_EACH_EPOCH, Rung.ANCHOR)])
+def test_a_fall_takes_back_the_lines_that_steps_have_appended(trial, out, script, top, rung):
+    step = "[print(epoch, step, loss, file=open(name, 'a')) for name in ('history', 'older.out')]"
+    write(script, APPENDED_LOGS, top=top, step=step, end="epoch == 1 and print(loss, file=open('once.md', 'a'))")
+    for home in (out, out.with_name("plain")):
+        home.mkdir()
+        (home / "older.out").write_text("a line from before the run\n")
+    variables = {"SEAMARK_SAVE_EVERY": "0"} if rung is Rung.ANCHOR else {}
+    assert trial(out, script, kill_at=AFTER_STEP_15, variables=variables) == KILLED
+    assert [trial(out, script), trial(out, script)] == [FELL, 0], read(out)
+    assert falls(out) == [rung]
+    check_like_plain_python(trial, out, script)
+
+
 def test_a_wrong_anchor_falls_further(trial, out, script):
     write(script)
     assert trial(out, script, kill_at=AFTER_STEP_15, variables={"SEAMARK_SAVE_EVERY": "0"}) == KILLED

@@ -17,7 +17,8 @@ optimizer, losses = torch.optim.SGD(model.parameters(), lr=0.1), []
 
 
 def happen(step):
-    with open(f"{name}.steps", "a") as file:
+    # With an opener, --auto-resume does not take the file for a log, and leaves the repeated steps in it.
+    with open(f"{name}.steps", "a", opener=os.open) as file:
         print(step, file=file)
     if step != 5:
         return

@@ -24,6 +24,7 @@ from typing import Any, Literal, NamedTuple
 from seamark._auto.files.aside import BLOCK, EVENTS, Aside, fill_from
 from seamark._auto.files.journal import Journal
 from seamark._auto.files.parent_files import ParentFiles
+from seamark._auto.phases import ScriptPosition
 from seamark._auto.record.events import Marked, RunRecord
 from seamark._auto.record.names import checksum
 from seamark._base.shown_paths import shown_path
@@ -31,7 +32,9 @@ from seamark._worker.connection.notices import some, tell_user
 
 MOST_FILES, END_BYTES = 1_000, 256
 TABLES = (".csv", ".tsv", ".jsonl", ".ndjson", ".json")
+"""The suffixes that make a file with the mode "a" a log even if training appends no line to it."""
 NUMBER = re.compile(rb"(^|[,;\t])-?\d")
+DIGIT = re.compile(rb"\d")
 TAILS, SLOTS, SLOT = "tails", 4_096, struct.Struct("<dIIqqq")
 
 
@@ -121,8 +124,15 @@ class Logs:
     """
 
     def __init__(
-        self, record: RunRecord, journal: Journal, aside: Aside, parent: ParentFiles, note_write: Callable[[str], None]
+        self,
+        record: RunRecord,
+        journal: Journal,
+        position: ScriptPosition,
+        aside: Aside,
+        parent: ParentFiles,
+        note_write: Callable[[str], None],
     ) -> None:
+        self._position = position
         self._aside, self._parent = aside, parent
         self._of_parent: dict[str, int] = {}
         """The sizes to which the parent's logs are cut if the script writes to them."""
@@ -131,6 +141,8 @@ class Logs:
         self._truncated, self._appended, self._new = set[str](), set[str](), set[str]()
         """The files that this process has opened with "w", opened with "a", and made."""
         self._marked, self._changed = set[str](), set[str]()
+        self._with_first_line = set[str]()
+        """The files that become logs at the next snapshot."""
         self._headers: dict[str, bytes] = {}
         self._sizes: dict[str, int] = {}
         self._ends: dict[str, int] = {}
@@ -169,7 +181,7 @@ class Logs:
             self._changed.add(path)
         if "a" in mode or (path in self._spared and ("b" not in mode or path.endswith(".csv"))):
             buffer = getattr(file, "buffer", file)
-            self._follow_writes(path, getattr(buffer, "raw", buffer))
+            self._follow_writes(path, getattr(buffer, "raw", buffer), is_text="b" not in mode)
         self._continue_parent(path)
 
     def add_event_file(self, path: str, writer: Any) -> None:
@@ -190,6 +202,8 @@ class Logs:
         are_open = self._open_paths()
         for path in are_open & (self._truncated | self._new):
             self._mark(path, "log")
+        while self._with_first_line:
+            self._mark(self._with_first_line.pop(), "table")
         changed, self._changed = self._changed | are_open, set(are_open)
         for path in changed:
             self._sizes.pop(path, None)
@@ -330,7 +344,8 @@ class Logs:
         Args:
             is_from_start: False if the script may resume from its own checkpoint, and so needs its appended lines.
         """
-        for path in self._spared.keys() | self._earlier_logs():
+        doubled: list[str] = []
+        for path in sorted(self._spared.keys() | self._earlier_logs()):
             with contextlib.suppress(OSError, ValueError):
                 self._flush(path)
                 tail, size = self._tails.get(path), os.path.getsize(path)
@@ -343,7 +358,11 @@ class Logs:
                 elif is_from_start and self._journal.is_log(path) and tail and tail.covers(tail.first, size):
                     end = self._spared.get(path, size)
                     self._remove_bytes(path, self._after_header(path, tail.first, end), end)
+                elif is_from_start and self._journal.is_log(path) and tail and tail.first < size:
+                    doubled.append(path)
                 self._stop_appending(path)
+        if doubled:
+            tell_user(f"the script was restarted, so {some(doubled, ', ')} may have some lines twice")
         self._spared.clear()
         self._note_absent_curves({})
 
@@ -369,7 +388,8 @@ class Logs:
         with open(path, "rb") as file:
             first = file.readline()
             file.seek(end)
-            is_header = not start and path.endswith((".csv", ".tsv")) and first != file.readline()
+            may_be_header = path.endswith((".csv", ".tsv")) or not (path.endswith(TABLES) or DIGIT.search(first))
+            is_header = not start and may_be_header and first != file.readline()
         is_seen = path in self._spared or not self._journal.has_updated
         return min(len(first), end) if is_header and is_seen and not NUMBER.search(first) else start
 
@@ -428,7 +448,7 @@ class Logs:
             path for path, first in journal.first.items() if first.rank == self._record.rank and journal.is_log(path)
         }
 
-    def _follow_writes(self, path: str, raw: Any) -> None:
+    def _follow_writes(self, path: str, raw: Any, *, is_text: bool) -> None:
         # A strong reference would be a cycle, which keeps the file open after the script has dropped it.
         descriptor, weak, pid = raw.fileno(), weakref.ref(raw), os.getpid()
 
@@ -441,10 +461,21 @@ class Logs:
                         return len(data)
                     if data[:2] == b'{"':
                         self._mark(path, "table")
-                    self._tails.before_write(path, os.fstat(descriptor).st_size, len(data))
+                    size = os.fstat(descriptor).st_size
+                    if is_text and self._position.stage and path not in self._marked and b"\n" in bytes(data):
+                        self._note_line(path, size)
+                    self._tails.before_write(path, size, len(data))
             return io.FileIO.write(file, data) if (file := weak()) else os.write(descriptor, data)
 
         raw.write = write
+
+    def _note_line(self, path: str, size: int) -> None:
+        """Takes a text file of ``size`` bytes for a log, because training appends a line to it."""
+        if size:
+            self._mark(path, "table")
+        else:
+            # If a failure follows at once, this may be the marker by which the script fails only once.
+            self._with_first_line.add(path)
 
     def _repeats_row_of_shared_table(self, path: str) -> bool:
         """Whether repeated code writes to another rank's table, which that rank could then no longer truncate."""

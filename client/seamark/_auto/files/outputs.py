@@ -94,7 +94,7 @@ class Outputs:
         self.write_log = WriteLog()
         self.series = Series(record, earlier, journal)
         self.logs = Logs(
-            record, journal, self.aside, self.parent_files, lambda path: self.add(path, "text", is_new=False)
+            record, journal, position, self.aside, self.parent_files, lambda path: self.add(path, "text", is_new=False)
         )
         self.writers = Writers(record, earlier, journal, position, self.aside, self.logs.has)
         self.provisional = ProvisionalFiles(record, lambda path: self.logs.has(path) or journal.is_log(path))

@@ -193,6 +193,7 @@ def test_later_weights_get_into_no_finished_file(trial, tmp_path, script, save):
         ("os.path.exists('a.csv') or print('head', file=open('a.csv', 'a'))", "print(total, file=open('a.csv', 'a'))"),
         ("log = open(f'{time.time_ns()}.log', 'a', 1); print('begins', file=log)", "print(total, file=log)"),
         ("", "epoch and print(os.path.exists('late.csv'), total, file=open('late.csv', 'a'))"),
+        ("print('begins', file=open('notes', 'a'))", "print('total', total, file=open('notes', 'a'))"),
         ("log = open('losses', 'wb', 0)", "log.write(b'%f' % total)"),
     ],
 )
@@ -202,14 +203,22 @@ def test_a_log_has_each_step_once(trial, tmp_path, script, set_up, step):
     check_same_tree(trial, tmp_path, script, (15, 9))
 
 
-def test_the_lines_of_another_job_are_never_cut(trial, tmp_path, script):
-    write(script, step="print(total, file=open('all.csv', 'a'))")
+@pytest.mark.parametrize("room", [{}, {"SEAMARK_SNAPSHOT_MEGABYTES": "0"}], ids=["from a snapshot", "from step 0"])
+def test_the_lines_of_another_job_are_never_cut(trial, tmp_path, script, room):
+    write(script, step="print(total, file=open('all.out', 'a'))")
     out = tmp_path / "out"
-    assert trial(out, script, kill_at=13) == KILLED
-    (out / "all.csv").write_text(read(out, "all.csv") + "other\n")
-    assert trial(out, script) == 0
-    assert "other" in read(out, "all.csv")
-    assert "all.csv may have some lines twice" in read(out)
+    assert trial(out, script, kill_at=13, variables=room) == KILLED
+    (out / "all.out").write_text(before := read(out, "all.out") + "other\n")
+    assert trial(out, script, variables=room) == 0
+    assert read(out, "all.out").startswith(before)
+    assert "all.out may have some lines twice" in read(out)
+
+
+def test_a_marker_with_one_appended_line_is_no_log(trial, tmp_path, script):
+    fail = "(print('failed', file=open('mark', 'a')), os.kill(os.getpid(), 9))"
+    write(script, step=f"(epoch, step) == (1, 1) and not os.path.exists('mark') and {fail}")
+    out = tmp_path / "out"
+    assert [trial(out, script), trial(out, script)] == [KILLED, 0], read(out)
 
 
 def test_a_log_that_has_lost_lines_is_not_said_to_have_them_twice(trial, tmp_path, script):
