@@ -62,6 +62,8 @@ def test_the_top_has_its_first_weights_and_no_step_is_lost(tmp_path, plain, kind
 def test_an_obstacle_leads_both_ranks_to_the_anchor(tmp_path, plain):
     (tmp_path / "obstacle").touch()
     first, second = stop_and_resume(tmp_path, "ddp")
+    assert "the next job may repeat steps" in first
+    assert "no finished step is lost" not in first
     assert re.search("falls back to the start of the epoch at step (12|24)", second), second
     assert "identical" in second
     assert tops_in(first) | tops_in(second) == plain("ddp")

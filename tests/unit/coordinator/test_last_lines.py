@@ -62,6 +62,8 @@ def lines_of(bench: Bench, command: str = "") -> list[str]:
 
 LAST = TrainingReport("/d", 20, 21)
 NONE = "no finished step is lost"
+EXPECTS_FALL = TrainingReport("/d", may_fall=True)
+FALLS = "a resume from that step may not be exact, so the next job may repeat steps or stop"
 OPEN = "13 finished steps are lost: the emergency checkpoint of step 20 was not completed"
 
 
@@ -77,6 +79,8 @@ OPEN = "13 finished steps are lost: the emergency checkpoint of step 20 was not 
         ([LAST, SaveReport("/d", 20)], 20, "1 finished step is lost"),
         ([LAST, SaveReport("/d", 21), SaveReport("/d", 20), SaveReport("/d", 20, "gone")], 21, NONE),
         ([TrainingReport("/d", 5, 5), SaveReport("/d", 5)], 5, NONE),
+        ([EXPECTS_FALL, LAST, SaveReport("/d", 21)], 21, FALLS),
+        ([EXPECTS_FALL, *begins(), ends(8)], 8, FALLS),
     ],
 )
 def test_the_lines_name_the_step_the_loss_and_the_command(reports: list[Report], step: int, loss: str) -> None:

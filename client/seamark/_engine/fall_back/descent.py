@@ -44,7 +44,7 @@ from seamark._state.step_size import StepMeter, StepSize
 from seamark._storage.interface import Found, Template
 from seamark._torch.group import barrier, gather, own_rank, world_size
 from seamark._worker.activity.steps import STEPS
-from seamark._worker.connection.notices import report_verdict, some, tell_user
+from seamark._worker.connection.notices import report_expected_fall, report_verdict, some, tell_user
 from seamark._worker.host.host_memory import Area
 
 BEHIND, UNJUDGED = "the run is behind its newest state", "the verdict is not known yet"
@@ -146,6 +146,7 @@ class Descent:
         self._loaded_step = loaded_step
         saved = metadata(newest.state) if newest and isinstance(newest.state, dict) else Metadata()
         directory = training.directory and urls.absolute(training.directory)
+        self._directory = directory
         self._history = History(saved.get("trace") or training.job, training.memory, directory)
         self._announcement = training.memory.area(ANNOUNCED) if training.memory else None
         self.rung = Rung.SNAPSHOT
@@ -262,6 +263,8 @@ class Descent:
             origin, seconds = step, 0.0
         self._began = time.monotonic() - seconds
         self._listen()
+        if own_rank() == 0:
+            self._report_outlook()
         if self.is_behind:
             self._plan_snapshot(self.newest_step + 1)
         return origin, self._began
@@ -289,6 +292,14 @@ class Descent:
         history.add(FoundObstacle(history.run, obstacle))
         self._has_new_obstacles = True
         STEPS.wake()
+        self._report_outlook()
+
+    def _report_outlook(self) -> None:
+        """Keeps a stopped job from saying that no step is lost, if the next one may not use its newest state."""
+        # The facts describe the state that this attempt has found, and the next one finds another.
+        facts = self._facts()._replace(has_anchor=True, can_replay=True, seconds=time.monotonic() - self._began)
+        if choose_rung(facts) is not Rung.SNAPSHOT:
+            report_expected_fall(self._directory)
 
     def _tell_cost(self) -> None:
         """Names the worst obstacle, if a failure would cost more than the user has been told."""

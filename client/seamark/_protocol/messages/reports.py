@@ -42,12 +42,14 @@ class TrainingReport(Part, frozen=True, tag="training"):
     """Reports that the ranks start or resume the run whose checkpoint directory is ``training`` (empty if none).
 
     If ``saves`` is set, it instead reports that a host has started the run's emergency checkpoint, and ``finished`` is
-    the number of finished steps known to that host.
+    the number of finished steps known to that host. With ``may_fall``, it instead reports that the run's next resume is
+    expected to take a lower rung than its newest state.
     """
 
     training: Text
     saves: Iteration = -1
     finished: Iteration = -1
+    may_fall: bool = False
 
 
 class OutageReport(Part, frozen=True, tag="outage"):

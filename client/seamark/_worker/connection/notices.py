@@ -191,6 +191,13 @@ def report_training(directory: str | Path | None) -> None:
     send_report(TrainingReport(_name(directory)), may_hurry=True)
 
 
+def report_expected_fall(directory: str | Path | None) -> None:
+    """Reports that the next resume of the run in ``directory`` is expected to fall back or to stop."""
+    from seamark._protocol.messages.reports import TrainingReport
+
+    send_report(TrainingReport(_name(directory), may_fall=True), may_hurry=True)
+
+
 def report_last_save(directory: str | Path, step: int, finished: int) -> None:
     """Reports that this host is starting an emergency checkpoint of ``step``, with ``finished`` steps completed."""
     from seamark._protocol.messages.reports import TrainingReport

@@ -130,16 +130,17 @@ def _take_drill(job: Job, message: RankReport, report: DrillReport) -> None:
 
 def _take_training(job: Job, member: str, report: TrainingReport) -> bool:
     """Records that a run or its emergency checkpoint begins. Returns whether the job's record has changed."""
-    if report.saves < 0:
+    begins = report.saves < 0 and not report.may_fall
+    if begins:
         # The worker's command has gone on after the failure of one of its programs.
         job.outages.errors.pop(member, None)
-    if report.saves < 0 and report.training != next(reversed(job.saves.trainings), None):
+    if begins and report.training != next(reversed(job.saves.trainings), None):
         job.protection.interrupted()
         job.protection.forget_snapshots()
     known = job.saves.trainings.get(report.training)
     take_training(job.saves.trainings, report)
     # Each host reports the same emergency checkpoint.
-    return report.saves < 0 or job.saves.trainings.get(report.training) != known
+    return begins or job.saves.trainings.get(report.training) != known
 
 
 def _take_save(now: float, job: Job, report: SaveReport) -> bool:

@@ -62,12 +62,14 @@ class Training(Struct, frozen=True):
         ended: the most finished steps with which a rank has ended; -1 if none has told them.
         last_save: the highest step that a host has begun to save from its memory.
         is_open: neither an error nor a restart has followed the beginning of that save.
+        may_fall: a rank expects that the next resume will not use the newest state.
     """
 
     running: int = 0
     ended: int = -1
     last_save: int = -1
     is_open: bool = False
+    may_fall: bool = False
 
 
 Disks = dict[str, Disk]
@@ -79,9 +81,11 @@ Incomplete = dict[tuple[str, int, str, int], set[int]]
 
 
 def take_training(trainings: Trainings, report: TrainingReport) -> None:
-    """Records that a training run, or its emergency checkpoint, has started."""
+    """Records that a training run, or its emergency checkpoint, has started, or that the run expects a fall."""
     name = report.training
-    if report.saves < 0:
+    if report.may_fall:
+        trainings[name] = replace(trainings.get(name, Training()), may_fall=True)
+    elif report.saves < 0:
         trainings[name] = replace(trainings.pop(name, Training()), is_open=False)
     else:
         known = trainings.get(name, Training())
@@ -223,7 +227,9 @@ def last_lines(
     unless = ", unless another checkpoint has them" if saved - own else ""
     losses = [_loss(name, trainings[name], disk, unless, is_named=len(known) > 1) for name, disk in known.items()]
     lines += [Note(loss) for loss in losses if loss][-DIRECTORIES_NAMED:]
-    if own and not any(losses) and (present := [*trainings.values()][-1]).ended >= present.running:
+    if own and [*trainings.values()][-1].may_fall:
+        lines.append(Note("a resume from that step may not be exact, so the next job may repeat steps or stop"))
+    elif own and not any(losses) and (present := [*trainings.values()][-1]).ended >= present.running:
         lines.append(Note("no finished step is lost"))
     if saved and not has_succeeded:
         is_resumed = own or any(disk.is_resumed for disk in disks.values())
