@@ -144,6 +144,8 @@ PERMANENT = (
           "Find the modules and schedulers to compare."),
     Patch("deepspeed.DeepSpeedEngine._take_model_step", "_auto/deepspeed/engine.py", When.VERIFY,
           "Count each update of the engine as one step."),
+    Patch("numpy.random.default_rng", "_auto/install/seeding.py", When.AUTO,
+          "Notice a generator without a seed, which explains why a repeated step differs."),
 )
 """The functions and methods that stay replaced until the process ends."""
 
@@ -233,8 +235,6 @@ REGISTERED = (
           "Give each forked worker its own key, and its own seeds for numpy and torch."),
     Patch("random.seed", "_auto/install/seeding.py", When.AUTO,
           "Give each rank the same seed after a restart, also in numpy and torch. The script's own seed overrides it."),
-    Patch("numpy.random.default_rng", "_auto/install/seeding.py", When.AUTO,
-          "Notice a generator without a seed, which explains why a repeated step differs."),
     Patch("os.environ", "_auto/install/script.py", When.AUTO,
           "Add a `sitecustomize` module to `PYTHONPATH`, which hooks child interpreters. An existing one runs first."),
     Patch("os.environ", "_auto/install/launched_programs.py", When.CHILD,

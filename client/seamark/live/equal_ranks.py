@@ -1,7 +1,7 @@
 """Checks that ranks with the same model shard are replicas of each other.
 
 A replacement process receives its parameters from such a rank. If the ranks differ, as pipeline stages do, these
-functions return a `Difference`, and each rank is then treated as holding a unique shard.
+functions return a `RankDifference`, and each rank is then treated as holding a unique shard.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ Different hardware may round an update differently, but by far less than this.
 """
 
 
-class Difference(NamedTuple):
+class RankDifference(NamedTuple):
     """Names an object or parameter that differs between ranks with the same shard, and describes how."""
 
     name: str
@@ -41,7 +41,7 @@ def first_of(parts: Sequence[Shard], rank: int) -> int:
     return parts.index(parts[rank])
 
 
-def compare_names(state: TrainingState, parts: Sequence[Shard]) -> Difference | None:
+def compare_names(state: TrainingState, parts: Sequence[Shard]) -> RankDifference | None:
     """Checks that ranks with the same shard built the same object names and parameter shapes.
 
     Must be called on all ranks.
@@ -54,16 +54,16 @@ def compare_names(state: TrainingState, parts: Sequence[Shard]) -> Difference | 
     for rank, names in enumerate(told):
         if odd := names ^ told[first_of(parts, rank)]:
             how = f"build() returns {min(odd)} on only one of the ranks {first_of(parts, rank)} and {rank}"
-            return Difference(min(odd).partition(" ")[0], how)
+            return RankDifference(min(odd).partition(" ")[0], how)
     return None
 
 
 def make_equal(
     state: TrainingState, parts: Sequence[Shard], built: Mapping[str, int], *, is_seeded: bool
-) -> Difference | None:
+) -> RankDifference | None:
     """Copies the initial weights from the lowest rank of each shard to its replicas. Must be called on all ranks.
 
-    Returns a `Difference` and changes nothing if neither DDP nor a device mesh says that a differing parameter is
+    Returns a `RankDifference` and changes nothing if neither DDP nor a device mesh says that a differing parameter is
     replicated.
 
     Args:
@@ -95,7 +95,7 @@ def _take_from_first(
     differing: list[list[str]],
     *,
     is_seeded: bool,
-) -> Difference | None:
+) -> RankDifference | None:
     rank, parameters = dist.get_rank(), state.named_parameters()
     replicated = {id(parameter) for ddp in wrappers_of(state.all_parameters()) for parameter in _reduced_by(ddp)}
     replicated |= {
@@ -107,7 +107,7 @@ def _take_from_first(
     # A copy of such a parameter, as in an average of the weights, is the same on all ranks too.
     allowed = {built[name] for name, parameter in parameters.items() if id(parameter) in replicated}
     if own := next(filter(None, gather([name for name in differing[rank] if built[name] not in allowed])), None):
-        return Difference(own[0], f"{own[0]} differs between the ranks before the first step")
+        return RankDifference(own[0], f"{own[0]} differs between the ranks before the first step")
     memory = state.memory(), {name: state.buffers.packed(name) for name, _ in state.models()}
     for other in (other for other, names in enumerate(differing) if names):
         if rank == first_of(parts, other):
@@ -119,7 +119,7 @@ def _take_from_first(
 
 def compare_values(
     state: TrainingState, parts: Sequence[Shard], step: int, others: Mapping[str, Any]
-) -> Difference | None:
+) -> RankDifference | None:
     """Finds parameters that diverged between replicas, and warns about other state that differs.
 
     Must be called on all ranks.
@@ -140,7 +140,7 @@ def compare_values(
         if first.shape == own.shape == (len(limits), 2):
             for index in ((own - first).abs().amax(1) > limits * first[:, 1]).nonzero()[:1]:
                 name, ranks = list(parameters)[index], f"{first_of(parts, other)} and {other}"
-                return Difference(name, f"{name} differs between the ranks {ranks} after step {step - 1}")
+                return RankDifference(name, f"{name} differs between the ranks {ranks} after step {step - 1}")
     odd = sorted({name for other in range(len(parts)) for name in _differences(rest, parts, other)})
     if rank != 0:
         return None

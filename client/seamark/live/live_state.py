@@ -34,7 +34,7 @@ from seamark._worker.calls.call import Call
 from seamark._worker.connection.notices import report_found, tell_user
 from seamark.live.agreement import Agreement, InMemory, Introduction, agree
 from seamark.live.building import build_to_load
-from seamark.live.equal_ranks import Difference, compare_names
+from seamark.live.equal_ranks import RankDifference, compare_names
 from seamark.live.live_run import LiveRun
 from seamark.live.plan import PeerPlan, StatePhase
 from seamark.live.seeding import Seeding
@@ -245,7 +245,7 @@ class LiveState(CommittedState):
             if "generators" in saved:
                 put_back_random_numbers(saved["generators"][-1])
         # The ranks were told about it when they began to differ.
-        self.give_own_parts(next((Difference(name, "") for name in saved.get("differing", ())), None))
+        self.give_own_parts(next((RankDifference(name, "") for name in saved.get("differing", ())), None))
         if self._run.continues_earlier_run and self._rank == 0:
             saved_settings = self.state.settings.first | self.seeding.described()
             name_continuation(found.step, self._training.directory, wanted, saved_settings)
@@ -320,7 +320,7 @@ class LiveState(CommittedState):
             pack(self.for_snapshot())
             self._is_savable = True
 
-    def give_own_parts(self, difference: Difference | None) -> None:
+    def give_own_parts(self, difference: RankDifference | None) -> None:
         """Stops treating ranks as replicas if ``difference`` is set, so that no rank receives another's state."""
         if difference is None or self.differing:
             return

@@ -57,7 +57,9 @@ PUBLIC = {
     ),
     "seamarkd.lighthouse": "Served serve",
 }
-REMOVED = re.compile(r"seamark\.live\.live\.Live\.(close_loaders|report|update)\b|[\w.]+\.SeamarkCallback\.")
+REMOVED = re.compile(
+    r"seamark\.live\.live\.Live\.(close_loaders|report|update)\b|[\w.]+\.SeamarkCallback\.|.* --stop-if-different$"
+)
 """The members of the last release that may be gone. The changelog has their upgrade steps."""
 CHECK = """
 import importlib

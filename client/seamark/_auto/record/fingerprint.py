@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 
 import msgspec
 
-from seamark._auto.record.input_files import DataChanges, Sample
+from seamark._auto.record.input_files import DataChanges, FileSample
 from seamark._auto.record.names import pattern_of
 
 CONFIGURATIONS = (".yaml", ".yml", ".json", ".toml", ".ini", ".cfg", ".conf", ".gin", ".py")
@@ -51,7 +51,7 @@ class RunFingerprint(msgspec.Struct):
     variables: dict[str, int] = {}
     ranks: int = 1
     mentions: list[int] | None = None
-    inputs: dict[str, Sample] = {}
+    inputs: dict[str, FileSample] = {}
     missed: list[int] | None = None
 
 

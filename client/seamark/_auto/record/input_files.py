@@ -35,7 +35,7 @@ OF_THE_JOB = re.compile(r"(?i)host|node|secret|requirements|(\b|_)(id|key|token)
 """Matches the names of text files that describe an allocation or an installation."""
 
 
-class Sample(msgspec.Struct, array_like=True, frozen=True):
+class FileSample(msgspec.Struct, array_like=True, frozen=True):
     """A checksum of ``blocks`` evenly spaced blocks in the first ``size`` bytes of a file. It is a stored format.
 
     Attributes:
@@ -89,7 +89,7 @@ class InputFiles:
         if is_listed and name not in self._read_again:
             self._listed.add(name)
 
-    def samples(self, is_of_run: Callable[[str], bool]) -> dict[str, Sample]:
+    def samples(self, is_of_run: Callable[[str], bool]) -> dict[str, FileSample]:
         """Samples the chosen files, except those that are no data and those whose paths ``is_of_run`` accepts."""
         paths = {name: self.absolute(name) for name in sorted(self._chosen_names())}
         sizes = {name: size_of(path) for name, path in paths.items() if is_data(path) and not is_of_run(path)}
@@ -98,7 +98,7 @@ class InputFiles:
             # The small files leave their share to the others.
             blocks = max(BLOCKS // max(sum(each > BLOCK for each in sizes.values()), 1), 2)
             with contextlib.suppress(OSError):
-                found[name] = Sample(size, blocks, checksum_of(paths[name], size, blocks), name in self._listed)
+                found[name] = FileSample(size, blocks, checksum_of(paths[name], size, blocks), name in self._listed)
         return found
 
     def is_used(self, name: str) -> bool:
@@ -123,8 +123,8 @@ class DataChanges(msgspec.Struct):
 
 
 def compare(
-    saved: Mapping[str, Sample],
-    now: Mapping[str, Sample],
+    saved: Mapping[str, FileSample],
+    now: Mapping[str, FileSample],
     files: InputFiles,
     *,
     is_of_run: Callable[[str], bool],
@@ -158,7 +158,7 @@ def compare(
     return changes
 
 
-def _begins_with(path: str, sample: Sample, fresh: Sample | None) -> bool:
+def _begins_with(path: str, sample: FileSample, fresh: FileSample | None) -> bool:
     """Whether a file begins with the content of ``sample``. ``fresh`` is its present sample, if it has one."""
     if fresh and (fresh.size, fresh.blocks) == (sample.size, sample.blocks):
         return fresh.checksum == sample.checksum
@@ -170,7 +170,7 @@ def _begins_with(path: str, sample: Sample, fresh: Sample | None) -> bool:
 
 
 def checksum_of(path: str, size: int, blocks: int) -> int:
-    """Returns the value of `Sample.checksum`. It covers all ``size`` bytes if they fit into ``blocks``."""
+    """Returns the value of `FileSample.checksum`. It covers all ``size`` bytes if they fit into ``blocks``."""
     if size <= blocks * BLOCK:
         starts = list(range(0, size, BLOCK))
     else:

@@ -28,9 +28,8 @@ from seamark._base.ladder import (
 )
 from seamark._base.shown_paths import shown_path
 from seamark._engine.fall_back import ending
-from seamark._engine.fall_back.early_end import EarlyEnd, Progress
-from seamark._engine.fall_back.history import Doubted, Entry, Failed, History, Replayed, Told
-from seamark._engine.fall_back.history import Found as FoundObstacle
+from seamark._engine.fall_back.early_end import EarlyEnd, Reach
+from seamark._engine.fall_back.history import Doubted, Failed, FoundObstacle, LadderEntry, LadderHistory, Replayed, Told
 from seamark._engine.pacing import NEVER, Failures
 from seamark._engine.resume_check.doubts import Doubt
 from seamark._engine.snapshots import Snapshots
@@ -106,7 +105,7 @@ class ScriptSide:
 class _Knowledge(NamedTuple):
     """What a rank contributes to the choice of a rung."""
 
-    entries: set[Entry]
+    entries: set[LadderEntry]
     announced: bytes
     own_checkpoint: str
     has_loaded_later_files: bool
@@ -147,7 +146,7 @@ class Descent:
         saved = metadata(newest.state) if newest and isinstance(newest.state, dict) else Metadata()
         directory = training.directory and urls.absolute(training.directory)
         self._directory = directory
-        self._history = History(saved.get("trace") or training.job, training.memory, directory)
+        self._history = LadderHistory(saved.get("trace") or training.job, training.memory, directory)
         self._announcement = training.memory.area(ANNOUNCED) if training.memory else None
         self.rung = Rung.SNAPSHOT
         self.newest_step = newest.step if newest else 0
@@ -391,7 +390,7 @@ class Descent:
         # No second resume decides, and a mixture of two experiments is worse than a stop.
         return doubt.difference if self._edits and doubt.is_rarely_noise else verdict
 
-    def watch_end(self, recorded: Progress) -> EarlyEnd | None:
+    def watch_end(self, recorded: Reach) -> EarlyEnd | None:
         """Returns the judge of a script that ends in a repeated step; None if no fall can follow.
 
         ``recorded`` is how far the trace shows the first pass to have come.
@@ -406,7 +405,7 @@ class Descent:
             files.take_back()
             _announce(announcement, b"unknown")
 
-        reached = max(recorded, Progress(self.newest_step), Progress(self._finished))
+        reached = max(recorded, Reach(self.newest_step), Reach(self._finished))
         return EarlyEnd(self._history, self._facts(), self._rungs_of_state(), self._step, reached, before_restart)
 
     def _rungs_of_state(self) -> set[Rung]:

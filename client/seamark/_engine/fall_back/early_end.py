@@ -13,7 +13,7 @@ from seamark._base.ladder import Facts, Rung, choose_rung
 from seamark._base.shown_paths import shown_path
 from seamark._base.user_code import SEAMARK
 from seamark._engine.fall_back import ending
-from seamark._engine.fall_back.history import Avoided, History, Raised
+from seamark._engine.fall_back.history import Avoided, LadderHistory, RaisedException
 from seamark._failures.exceptions import is_of_machine
 from seamark._protocol.messages import NOT_CHECKED, ResumeVerdict
 from seamark._worker.errors.hook_errors import has_failed
@@ -21,7 +21,7 @@ from seamark._worker.stops.preemption import has_sigterm
 from seamark._worker.stops.script_handlers import stop_request
 
 
-class Progress(NamedTuple):
+class Reach(NamedTuple):
     """How far a pass has come: to the beginning of ``step``, or further on to its first backward pass."""
 
     step: int
@@ -44,11 +44,11 @@ class EarlyEnd:
 
     def __init__(
         self,
-        history: History,
+        history: LadderHistory,
         facts: Facts,
         rungs: set[Rung],
         resumed_from: int,
-        reached: Progress,
+        reached: Reach,
         before_restart: Callable[[], None],
     ) -> None:
         self._history = history
@@ -58,7 +58,7 @@ class EarlyEnd:
         self._reached = reached
         self._before_restart = before_restart
         # Another rank may add an entry for this attempt's exception.
-        self._earlier = [entry for entry in history.entries if isinstance(entry, Raised)]
+        self._earlier = [entry for entry in history.entries if isinstance(entry, RaisedException)]
         self.recorded_step = -1
 
     def judge(self, error: BaseException, step: int) -> None:
@@ -69,13 +69,13 @@ class EarlyEnd:
         history = self._history
         event = _described(cause)
         is_repeated = any(each.event == event and step <= each.step for each in self._earlier)
-        progress = max(Progress(step), Progress(self.recorded_step, has_loss=True))
+        progress = max(Reach(step), Reach(self.recorded_step, has_loss=True))
         if not is_repeated and progress >= self._reached:
             return
         # One exception may be chance. But no restart follows an exit with code 0.
         is_success = isinstance(error, SystemExit) and not error.code
         if not (is_repeated or is_success):
-            history.add(Raised(history.run, step, event))
+            history.add(RaisedException(history.run, step, event))
             return
         rung = choose_rung(self._facts._replace(avoided={*self._facts.avoided, *self._rungs}))
         if rung in self._rungs or not all(history.add(Avoided(history.run, each)) for each in self._rungs):

@@ -26,51 +26,51 @@ AREA = "ladder"
 PREFIX = "ladder-"
 
 
-class Entry(msgspec.Struct, frozen=True, tag=True):
+class LadderEntry(msgspec.Struct, frozen=True, tag=True):
     """The field of all entries. ``run`` is the id that the run's states and traces have too."""
 
     run: str
 
 
-class Failed(Entry, frozen=True):
+class Failed(LadderEntry, frozen=True):
     """Records that a resume from this rung has differed."""
 
     rung: Rung
 
 
-class Found(Entry, frozen=True):
+class FoundObstacle(LadderEntry, frozen=True):
     """Records an obstacle."""
 
     obstacle: Obstacle
 
 
-class Told(Entry, frozen=True):
+class Told(LadderEntry, frozen=True):
     """Records that the terminal has said what an obstacle of this severity would cost."""
 
     severity: tuple[Rung, bool]
 
 
-class Replayed(Entry, frozen=True):
+class Replayed(LadderEntry, frozen=True):
     """Records that the ``attempt`` has begun to repeat ``seconds`` of training."""
 
     attempt: str
     seconds: float
 
 
-class Raised(Entry, frozen=True):
+class RaisedException(LadderEntry, frozen=True):
     """Records that a resume has ended in a repeated ``step``. The ``event`` is the exception's type and line."""
 
     step: int
     event: str
 
 
-class Avoided(Entry, frozen=True):
+class Avoided(LadderEntry, frozen=True):
     """Records that resumes from this rung end in a repeated step."""
 
     rung: Rung
 
 
-class Doubted(Entry, frozen=True):
+class Doubted(LadderEntry, frozen=True):
     """Records the ``bits`` of a resume, as in ``Doubt``. Without noise, those of one ``occasion`` agree."""
 
     occasion: str
@@ -82,14 +82,14 @@ class Doubted(Entry, frozen=True):
         return self.occasion == other.occasion and any(known.get(name, own) != own for name, own in self.bits)
 
 
-_DECODER = msgspec.json.Decoder(Failed | Found | Told | Replayed | Raised | Avoided | Doubted)
+_DECODER = msgspec.json.Decoder(Failed | FoundObstacle | Told | Replayed | RaisedException | Avoided | Doubted)
 
 
-class History:
+class LadderHistory:
     """The entries of one run, as one rank knows them.
 
     Args:
-        run: as in `Entry`. Entries of other runs are ignored.
+        run: as in `LadderEntry`. Entries of other runs are ignored.
         memory: the run's host memory, if it has any.
         directory: the absolute path or URL of the checkpoints; empty if there are none.
     """
@@ -98,7 +98,7 @@ class History:
         self.run = run
         self._area = memory.area(AREA) if memory else None
         self._directory = directory
-        self.entries: set[Entry] = set()
+        self.entries: set[LadderEntry] = set()
 
     def read_memory(self) -> None:
         """Adds the entries that the ranks of this host have written."""
@@ -121,7 +121,7 @@ class History:
                 if entry.run == self.run:
                     self.entries = self.entries | {entry}
 
-    def add(self, entry: Entry, *, is_together: bool = False) -> bool:
+    def add(self, entry: LadderEntry, *, is_together: bool = False) -> bool:
         """Stores an entry unless it is known, and returns whether a later attempt can find it.
 
         With ``is_together``, all ranks add the same entry, and get the same answer.
@@ -177,7 +177,7 @@ class History:
     @property
     def obstacles(self) -> list[Obstacle]:
         """The run's obstacles, in an order that is the same on all ranks."""
-        return sorted(entry.obstacle for entry in self.entries if isinstance(entry, Found))
+        return sorted(entry.obstacle for entry in self.entries if isinstance(entry, FoundObstacle))
 
     def has_told(self, obstacle: Obstacle) -> bool:
         """Returns whether the terminal has named a cost that is at least that of ``obstacle``."""

@@ -13,7 +13,7 @@ import weakref
 from collections.abc import Mapping
 
 from seamark._base import urls
-from seamark._engine.fall_back.early_end import EarlyEnd, Progress
+from seamark._engine.fall_back.early_end import EarlyEnd, Reach
 from seamark._engine.pacing import NEVER
 from seamark._engine.resume_check.batch_window import BatchWindow, is_milestone
 from seamark._engine.resume_check.chances import Circumstances
@@ -125,7 +125,7 @@ class ResumeChecker:
 
     def _watch_end(self) -> None:
         with_loss = [step for step in self._expected if self._first[step].losses]
-        self._early_end = self._descent.watch_end(Progress(max(with_loss, default=-1), has_loss=True))
+        self._early_end = self._descent.watch_end(Reach(max(with_loss, default=-1), has_loss=True))
         if self._early_end:
             judge_end_with(self._early_end.judge)
 

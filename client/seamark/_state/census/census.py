@@ -12,7 +12,7 @@ from typing import Any, Protocol
 from seamark._state.census import handovers, rule
 from seamark._state.census.handovers import HANDOVERS, Work
 from seamark._state.census.iterators import NewIterators, OldIterators, Taker, sources_of
-from seamark._state.census.rule import SETUP, Finding, Intake, Unfinished
+from seamark._state.census.rule import SETUP, CensusFinding, Intake, Unfinished
 from seamark._state.census.simulators import is_simulator, simulators_among
 from seamark._state.known_losses import note_obstacle
 from seamark._state.loaders.batches import Epoch
@@ -98,7 +98,7 @@ class Census:
         self._put_off_at = None
         for each in work:
             self._given_up.add(each.name)
-            note_obstacle(rule.obstacle_of(Finding(f"{each.name}, whose work is unfinished", SETUP), None))
+            note_obstacle(rule.obstacle_of(CensusFinding(f"{each.name}, whose work is unfinished", SETUP), None))
 
     def _unfinished(self) -> list[Work]:
         work = HANDOVERS.unfinished(self._start.at) if self._start else []
@@ -151,22 +151,22 @@ class Census:
             takers.append((epoch, epoch.loader))
         return [(taker, sources_of(iterable)) for taker, iterable in takers]
 
-    def _streams(self, start: LoopStart) -> Iterator[Finding]:
+    def _streams(self, start: LoopStart) -> Iterator[CensusFinding]:
         for name, (opened_at, step) in self.streams().items():
-            yield Finding(f"the file {name}, which stays open", step if opened_at >= start.at else SETUP)
+            yield CensusFinding(f"the file {name}, which stays open", step if opened_at >= start.at else SETUP)
 
 
 def _described(work: Iterable[Work]) -> list[Unfinished]:
     return [Unfinished(time.monotonic() - each.at, each.is_of_each_step) for each in work]
 
 
-def _results(unsaved: Iterable[tuple[Path, Any]], taker_of: Callable[[Any], object]) -> Iterator[Finding]:
+def _results(unsaved: Iterable[tuple[Path, Any]], taker_of: Callable[[Any], object]) -> Iterator[CensusFinding]:
     for path, thing in unsaved:
         if type(thing) is Future and thing in HANDOVERS.unread and _has_result(thing) and taker_of(thing) is None:
-            yield Finding(f"the result of the pool's task in {shown(path)}", HANDOVERS.unread[thing])
+            yield CensusFinding(f"the result of the pool's task in {shown(path)}", HANDOVERS.unread[thing])
 
 
-def _queues(start: LoopStart, epoch_start: int | None, taker_of: Callable[[Any], object]) -> Iterator[Finding]:
+def _queues(start: LoopStart, epoch_start: int | None, taker_of: Callable[[Any], object]) -> Iterator[CensusFinding]:
     for channel, taken in list(HANDOVERS.taken.items()):
         # Until a loop has made its first update, the calls of its iterable look like those of its body.
         taken.counts = taken.counts and taker_of(channel) is None
@@ -176,7 +176,7 @@ def _queues(start: LoopStart, epoch_start: int | None, taker_of: Callable[[Any],
         intake = Intake(taken.first_step, taken.last_step, node is not None, _has_items(channel), taken.sends)
         if rule.feeds_loop(intake, epoch_start):
             cause = f"the thread or process whose items {taken.place} takes"
-            yield Finding(cause, SETUP if node else taken.first_step)
+            yield CensusFinding(cause, SETUP if node else taken.first_step)
 
 
 def _has_result(future: Future[Any]) -> bool:
@@ -193,5 +193,5 @@ def _has_items(channel: Any) -> bool:
 
 def _suspect_inputs(things: Iterable[tuple[Path, Any]]) -> None:
     """Names the inputs to the verdict. The script may read them in ways that the census does not see."""
-    paths = (path for path, thing in things if kinds.is_input(thing) and not input_files.is_input_file(thing))
+    paths = [path for path, thing in things if kinds.is_input(thing) and not input_files.is_input_file(thing)]
     SUSPECTS.add_possible(map(shown, paths), "snapshots don't contain the position of a queue, a pipe or a socket")

@@ -16,7 +16,7 @@ from typing import Any
 from torch.utils.data import DataLoader, Dataset, Sampler
 
 from seamark._base.user_code import is_training_file
-from seamark._state.census.rule import SETUP, Finding
+from seamark._state.census.rule import SETUP, CensusFinding
 from seamark._state.loaders.endless import EndlessPass
 from seamark._state.variables import input_files, kinds, leave_out
 from seamark._state.variables.baseline import Baseline, Node, Path, shown
@@ -145,7 +145,7 @@ class OldIterators:
             if not node.is_data_set and (iterator := iterator_in(thing)) is not None:
                 self._first[node] = progress_of(iterator)
 
-    def uncounted(self, counted: Callable[[Any], bool], taker_of: Callable[[Any], object]) -> Iterator[Finding]:
+    def uncounted(self, counted: Callable[[Any], bool], taker_of: Callable[[Any], object]) -> Iterator[CensusFinding]:
         """Yields each iterator that has advanced, unless it is ``counted`` or has had only its present taker."""
         for node, first in list(self._first.items()):
             iterator = iterator_in(node.get())
@@ -162,7 +162,7 @@ class OldIterators:
                 continue
             if self._is_held(node) and _belongs_to_script(self._baseline, node.path, node.get()):
                 del self._first[node]
-                yield Finding(_cause_of(shown(node.path)), SETUP, is_certain=True)
+                yield CensusFinding(_cause_of(shown(node.path)), SETUP, is_certain=True)
 
     def _is_held(self, node: Node) -> bool:
         """Whether the script may still use an object. The baseline keeps some alive that it has replaced."""
@@ -181,7 +181,7 @@ class NewIterators:
 
     def uncounted(
         self, things: Iterable[tuple[Path, Any]], counted: Callable[[Any], bool], taker_of: Callable[[Any], object]
-    ) -> Iterator[Finding]:
+    ) -> Iterator[CensusFinding]:
         """Yields the iterators among ``things`` that are in use, unless they are ``counted`` or have a taker."""
         for path, thing in things:
             iterator = iterator_in(thing)
@@ -193,7 +193,7 @@ class NewIterators:
             since, has_advanced = self._history(iterator)
             # A variable is saved only if the script reads it again, but an attribute may be left from an evaluation.
             if has_advanced or (path[0] != "objects" and len(path) == 3 and _is_at(self._baseline, path, thing)):
-                yield Finding(_cause_of(shown(path)), since, is_certain=has_advanced)
+                yield CensusFinding(_cause_of(shown(path)), since, is_certain=has_advanced)
 
     def _history(self, iterator: Any) -> tuple[int, bool]:
         """Returns the step before which a census has first seen an iterator, and whether it has advanced since."""

@@ -19,7 +19,7 @@ LONGEST_WAIT, LONGEST_WAIT_AT_SIGTERM = 20.0, 5.0
 """The seconds for which a snapshot that is not put off blocks the training."""
 
 
-class Finding(NamedTuple):
+class CensusFinding(NamedTuple):
     """Something that no snapshot holds.
 
     Attributes:
@@ -32,7 +32,7 @@ class Finding(NamedTuple):
     is_certain: bool = False
 
 
-def obstacle_of(finding: Finding, epoch_start: int | None) -> Obstacle:
+def obstacle_of(finding: CensusFinding, epoch_start: int | None) -> Obstacle:
     """Returns the obstacle for a finding. ``epoch_start`` is the epoch's first step, or None between two epochs.
 
     A resume from the anchor runs the whole epoch again, and so recreates what that epoch has made.

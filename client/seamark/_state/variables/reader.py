@@ -39,7 +39,7 @@ from seamark._state.variables.baseline import MISSING, Baseline, Contents, Path,
 from seamark._state.variables.kinds import ATOMS, ITEMS, SCALARS, SEQUENCE, Kind, class_name
 from seamark._state.variables.losses import Loss, Missing
 from seamark._state.variables.nodes import column_in, has_weights, reachable
-from seamark._state.variables.unpacking import Presents, Unpacker, nothing
+from seamark._state.variables.unpacking import ItemUnpacker, Presents, nothing
 from seamark._state.variables.watches import LongWatch
 from seamark._state.variables.writer import FACTORIES
 from seamark._torch import gpu
@@ -77,7 +77,7 @@ class VariableReader:
     def __init__(self, baseline: Baseline, saved: Mapping[str, Any], ready: Mapping[int, Any]) -> None:
         self._baseline, self._saved = baseline, saved
         self._made: dict[int, Any] = dict(ready)
-        self._unpacker = Unpacker(weakref.proxy(self), saved.get("nodes", ()))
+        self._unpacker = ItemUnpacker(weakref.proxy(self), saved.get("nodes", ()))
         self._filled: set[int] = set()
         """The ids of the objects that must not be filled with another saved value."""
         for path in {node[1] for node in saved.get("nodes", ()) if node[0] == "setup"}:

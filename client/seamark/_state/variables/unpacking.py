@@ -22,7 +22,7 @@ Presents = Callable[[int], Any]
 
 
 class NodeReader(Protocol):
-    """What an `Unpacker` needs of ``VariableReader``. Each method raises ``Missing`` if it can't do its work."""
+    """What an `ItemUnpacker` needs of ``VariableReader``. Each method raises ``Missing`` if it can't do its work."""
 
     def values(self, saved: list[Any], presents: Presents, *, are_attributes: bool = False) -> list[Any]:
         """Restores values. An attribute that can't be restored is ``MISSING``."""
@@ -45,7 +45,7 @@ def nothing(_: int) -> Any:
     return MISSING
 
 
-class Unpacker:
+class ItemUnpacker:
     """Reads the columns among ``nodes``, and creates the objects of each pack once."""
 
     def __init__(self, reader: NodeReader, nodes: Sequence[Any]) -> None:

@@ -4,7 +4,7 @@ import pytest
 
 from seamark._base.ladder import Obstacle, Rung
 from seamark._state.census import rule
-from seamark._state.census.rule import LONGEST_DELAY, SETUP, Finding, Intake, Unfinished
+from seamark._state.census.rule import LONGEST_DELAY, SETUP, CensusFinding, Intake, Unfinished
 
 
 @pytest.mark.parametrize(
@@ -20,7 +20,9 @@ from seamark._state.census.rule import LONGEST_DELAY, SETUP, Finding, Intake, Un
     ],
 )
 def test_only_what_the_epoch_has_made_allows_the_anchor(since, epoch_start, rung) -> None:
-    assert rule.obstacle_of(Finding("it", since, is_certain=True), epoch_start) == Obstacle("it", rung, is_certain=True)
+    assert rule.obstacle_of(CensusFinding("it", since, is_certain=True), epoch_start) == Obstacle(
+        "it", rung, is_certain=True
+    )
 
 
 IN_USE = Intake(first_step=10, last_step=14, is_old=False, has_items=False, sends=False)
