@@ -31,11 +31,13 @@ from recipes.wide_data import other_batches
 OF_WRITERS = r"\b(kept|reopened|rewritten|mapped|rows|history|rotating|boards|samples|saved)-(\d\b|\*)"
 """The paths in templates/writers.py.jinja. A note about one of them may be a true warning."""
 OF_CHANGES = r"edited|changed"
+SECOND_RESUME = "differs slightly, so the run resumes again"
 PROGRESS = re.compile(
     r"auto-resume is attached|the training continues from step \d+, which is saved in \S+( to start again, .*)?$"
     r"|step \d+: (restored|the state is saved|the state from before the resume is kept)"
     r"|shares GPU|the run keeps its output|the script is started again"
     r"|step \d+ is not saved: its write has not ended|the run falls back|the script has to start again"
+    rf"|step \d+ {SECOND_RESUME}"
 )
 """The notes that only say what Seamark does. A script is started again after a failure in the set-up, and a write
 is late on a busy machine that saves each second."""
@@ -271,7 +273,10 @@ def _needless_costs(plain: Path, job: Path, recipe: Recipe, outcome: Outcome) ->
     if falls and not obstacles_of(recipe):
         yield Verdict("needless fall", falls[0].message)
     failures = sum(len(records(job, name)) for name in ("failures-*", "oom-kills", "killed-writes-*"))
-    if len(records(job, "seeds-0")) > 1 + failures + len(falls) + bool(outcome.refusal):
+    # These scripts have no noise, so a second resume has to end in a fall or a refusal.
+    lost = len(falls) + bool(outcome.refusal)
+    second_resumes = min(terminal(job).count(SECOND_RESUME), lost)
+    if len(records(job, "seeds-0")) > 1 + failures + lost + second_resumes:
         yield Verdict("further restart", _last_error(job))
     if obstacles_of(recipe) or outcome.refusal:
         return
