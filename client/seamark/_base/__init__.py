@@ -1,9 +1,9 @@
 """Internal helpers that need only the standard library. Every other part of Seamark may import them.
 
 Processes and the kernel: ``cgroups``, ``container_init``, ``marks``, ``open_files``, ``own_descriptor``, ``proc``,
-``scheduling``, ``system_calls`` and ``timers``.
+``scheduling``, ``system_calls``, ``timers`` and ``allowance``.
 
-Loading, identifying and patching code: ``after_import``, ``code_copy``, ``logger_packages``,
+Loading, identifying and patching code: ``after_import``, ``code_copy``, ``kept_sources``, ``logger_packages``,
 ``main_script``, ``patch_table``, ``patching``, ``source_files`` and ``user_code``.
 
 Settings and errors: ``environment``, ``exceptions``, ``ignored_arguments``, ``job_settings``, ``ladder``,
