@@ -325,7 +325,9 @@ class VariableWriter:
             return _atom(thing)
         if old := self._baseline.node_of(thing) or self._baseline.twin_of(thing):
             return "old", old.path
-        if type(thing) is weakref.ref and not thing.__callback__ and (old := self._baseline.node_of(thing())):
+        # The stubs say that each reference has a callback.
+        is_plain_reference = type(thing) is weakref.ref and getattr(thing, "__callback__", None) is None
+        if is_plain_reference and (old := self._baseline.node_of(thing())):
             return "weak", old.path
         if node := self._packer.member(thing) or self._node_of_input(thing, kind):
             self._written[id(thing)] = len(self.nodes), thing
