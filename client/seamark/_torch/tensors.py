@@ -16,6 +16,8 @@ version_of: Callable[[torch.Tensor], int] = attrgetter("_version")
 """Returns a tensor's version counter, which counts in-place changes except those through ``.data``."""
 shard_of: Callable[[Any], torch.Tensor] = attrgetter("_local_tensor")
 """This rank's part of a DTensor. ``to_local`` is slower, and autograd records it."""
+OPERATORS = torch._C._VariableFunctions
+"""The namespace of torch's built-in functions on tensors, such as ``torch.cos``."""
 
 
 def local(tensor: Any) -> torch.Tensor:

@@ -7,7 +7,6 @@ iterable does to yield a batch, because fast-forwarding repeats that.
 from __future__ import annotations
 
 import functools
-import multiprocessing.connection
 import multiprocessing.pool
 import multiprocessing.process
 import multiprocessing.queues
@@ -22,6 +21,7 @@ import weakref
 from collections.abc import Callable, Hashable
 from concurrent.futures import Future, ProcessPoolExecutor, ThreadPoolExecutor
 from dataclasses import dataclass
+from multiprocessing.connection import _ConnectionBase
 from types import FrameType
 from typing import Any
 
@@ -219,7 +219,7 @@ def install() -> None:
     _patch_method(subprocess.Popen, "__init__", HANDOVERS.note_program)
     _patch_method(queue.Queue, "put", HANDOVERS.note_put)
     _patch_method(multiprocessing.queues.SimpleQueue, "get", HANDOVERS.note_get)
-    _patch_method(multiprocessing.connection._ConnectionBase, "recv", HANDOVERS.note_get)
+    _patch_method(_ConnectionBase, "recv", HANDOVERS.note_get)
     _patch_get(queue.Queue)
     _patch_get(multiprocessing.queues.Queue)
 

@@ -21,6 +21,7 @@ import torch
 
 from seamark._base.user_code import codes_in, is_training_file
 from seamark._state.variables.kinds import SCALARS, find_loaded
+from seamark._torch.tensors import OPERATORS
 
 LIBRARIES = (
     "torch.optim.lr_scheduler",
@@ -29,7 +30,7 @@ LIBRARIES = (
     torch.utils.data.default_collate.__module__,
 )
 """Library modules whose functions may be restored, because they only compute learning rates, averages and batches."""
-MATHEMATICS = {"torch": torch._C._VariableFunctions, "torch.nn.functional": torch.nn.functional, "math": math}
+MATHEMATICS = {"torch": OPERATORS, "torch.nn.functional": torch.nn.functional, "math": math}
 """The namespaces whose public functions are saved by their names. The keys are stored."""
 
 CodeName = tuple[str, str, int]
