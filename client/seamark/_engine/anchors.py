@@ -25,7 +25,7 @@ from seamark._torch.group import own_rank, world_size
 BLOCKED_SHARE, MOST_BLOCKED = 0.005, 0.5
 """The share of the time, and the seconds at once, for which snapshots that are taken for an anchor may block."""
 WRITING_SHARE, MOST_WRITING = 0.1, 2.0
-"""The same for the writes, which run in the background."""
+"""The share of the time, and the seconds at once, for which anchors may be written in the background."""
 
 
 class Anchors:

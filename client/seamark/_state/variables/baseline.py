@@ -185,7 +185,7 @@ class Baseline:
         self._unread: list[Node] = []
         """The objects at which the walk has stopped, and which the search for models has not visited yet."""
         self._distant: list[Node] = []
-        """Those of them that are no long containers."""
+        """The objects in ``_unread`` that are not long containers."""
         self._ways: Collection[int] = ()
         """As ``ModelSearch.ways``, during the walk."""
         self._counted = 0
