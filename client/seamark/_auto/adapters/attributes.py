@@ -6,8 +6,8 @@ keep the value that the new process gives them, which may be a different file de
 of a ``defaultdict`` may also be plain objects, such as meters, because its factory can create them again.
 
 Any other attribute is *opaque*. Changes inside it are tracked like changes to a script's variables. So is a
-container that has become too large or has got other objects. If any other opaque attribute is replaced, the verdict on
-a resume names it.
+container that has become too large or has got other objects, and a new value that is plain data. If any other opaque
+attribute is replaced, the verdict on a resume names it.
 
 ``_state/variables`` can't replace this module. With the trainer's objects as roots of its baseline, a Lightning run
 that started from its own checkpoint resumes with other weights
@@ -158,10 +158,11 @@ class AttributeState:
 
     def _is_variable(self, path: str, value: Any) -> bool:
         """Whether an opaque attribute is data. A framework's short containers hold its own objects, such as hooks."""
-        if type(value) not in (*kinds.CONTAINERS, *MAPPINGS.values(), np.ndarray):
-            return False
-        is_long = (value.size if type(value) is np.ndarray else len(value)) > LONG
-        return is_long or _is_of_scripts_class(self._holders[path.rpartition(".")[0]].thing)
+        if type(value) in (*kinds.CONTAINERS, *MAPPINGS.values(), np.ndarray):
+            is_long = (value.size if type(value) is np.ndarray else len(value)) > LONG
+            if is_long or _is_of_scripts_class(self._holders[path.rpartition(".")[0]].thing):
+                return True
+        return _is_plain_data(value)
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Restores the attributes. Containers and tensors are updated in place, since they may be aliased."""
@@ -281,6 +282,25 @@ def _base_loader(value: object) -> object:
 def _is_of_scripts_class(value: object) -> bool:
     kind = type(value)
     return any(map(is_users_function, vars(kind).values())) and hasattr(value, "__dict__")
+
+
+def _is_plain_data(value: object) -> bool:
+    """Whether a value has only containers, tensors and immutable values, such as dates and members of enums."""
+    waiting = [value]
+    seen = set()
+    while waiting:
+        thing = waiting.pop()
+        if type(thing) in SCALARS or id(thing) in seen:
+            continue
+        seen.add(id(thing))
+        if issubclass(type(thing), kinds.CONTAINERS) and kinds.kind_of(thing) is kinds.Kind.OPEN:
+            for part in kinds.container_kinds(type(thing)):
+                waiting += kinds.members(thing, part)
+            if kinds.ITEMS in kinds.container_kinds(type(thing)):
+                waiting += kinds.keys_of(thing)
+        elif issubclass(type(thing), nn.Parameter) or kinds.kind_of(thing) not in (kinds.Kind.ATOM, kinds.Kind.DATA):
+            return False
+    return True
 
 
 class _Reading(NamedTuple):

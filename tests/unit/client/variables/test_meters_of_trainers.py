@@ -1,6 +1,9 @@
 """The objects that the training adds to the containers among a trainer's attributes."""
 
 from collections import defaultdict, deque, namedtuple
+from datetime import timedelta
+from fractions import Fraction
+from http import HTTPStatus
 from types import SimpleNamespace
 from unittest import mock
 
@@ -50,6 +53,33 @@ def test_a_replay_buffer_is_saved_as_a_variable(count, make):
     state, packed = stored(saving.state_dict()), stored(saved_variables.packed(tuple))
     variables.load(packed, lambda: loading.state_dict() and loading.load_state_dict(state), is_other_rank=False)
     assert (second, type(second[0]), loading.state_dict()) == (first, type(first[0]), state)
+
+
+@pytest.mark.parametrize(
+    "value",
+    [timedelta(3), HTTPStatus.OK, frozenset({1, 2}), Experience(1, 0.5), {"share": [Fraction(1, 3)]}],
+    ids=lambda value: type(value).__name__,
+)
+def test_plain_data_is_saved_in_the_object_of_a_library(value):
+    def process():
+        callback = SimpleNamespace(memory=None)
+        attributes = AttributeState({"callback": Holder(callback)}, [])
+        return callback, attributes, variables_of(attributes.as_variables)
+
+    first, saving, saved_variables = process()
+    second, loading, variables = process()
+    first.memory = value
+    state = stored(saving.state_dict())
+    packed = stored(saved_variables.packed(tuple))
+    variables.load(packed, lambda: loading.state_dict() and loading.load_state_dict(state), is_other_rank=False)
+    assert (second.memory, type(second.memory), state[LOST]) == (value, type(value), [])
+
+
+def test_the_hooks_of_a_library_are_not_plain_data():
+    callback = SimpleNamespace(hooks=[])
+    saving = AttributeState({"callback": Holder(callback)}, [])
+    callback.hooks.append(torch.nn.Identity().register_forward_hook(print))
+    assert saving.state_dict() == {LOST: ["callback.hooks"]}
 
 
 def test_a_meter_with_an_opaque_attribute_is_named():
