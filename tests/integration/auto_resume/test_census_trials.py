@@ -19,6 +19,11 @@ OBSTACLES = {
     "thread_feeds": ("the thread or process whose items", Rung.REPLAY),
     "thread_of_each_epoch_feeds": ("the thread or process whose items", Rung.ANCHOR),
     "child_feeds": ("the thread or process whose items", Rung.REPLAY),
+    "polled_queue_feeds": ("the thread or process whose items", Rung.REPLAY),
+    "simple_queue_feeds": ("the items that reach the loop through batches", Rung.REPLAY),
+    "thread_fills_a_list": ("the items that reach the loop through stock.batches", Rung.REPLAY),
+    "headers_share_a_queue": ("the items that reach the loop through batches", Rung.REPLAY),
+    "program_feeds": ("the position in child.stdout", Rung.REPLAY),
     "pool_loads_ahead": ("the result of the pool's task in coming", Rung.REPLAY),
     "stream_of_run": ("the file seen.bz2", Rung.REPLAY),
     "stream_of_each_epoch": ("the file seen-0.bz2", Rung.ANCHOR),
@@ -26,7 +31,7 @@ OBSTACLES = {
 HARMLESS = [
     "dunder_next", "idle_iterators", "generator_in_a_variable", "prefetching_thread", "workers_and_bar", "monitor",
     "requests_and_answers", "pool_saves", "thread_saves", "child_saves", "queue_of_saves", "task_of_each_step",
-    "accumulated_from_a_prefetcher",
+    "accumulated_from_a_prefetcher", "monitor_and_logger", "one_header_reads_a_queue",
 ]  # fmt: skip
 
 

@@ -113,6 +113,64 @@ def child_feeds():
         train(torch.tensor(ours.recv()))
 
 
+def simple_queue_feeds():
+    batches = queue.SimpleQueue()
+    start(produce, batches)
+    for _ in range(12):
+        train(torch.tensor(batches.get()))
+
+
+def polled_queue_feeds():
+    batches = queue.Queue(2)
+    start(produce, batches)
+    for _ in range(12):
+        while batches.empty():
+            time.sleep(0.001)
+        train(torch.tensor(batches.get_nowait()))
+
+
+class Stock:
+    def __init__(self):
+        self.batches = []
+
+    def keep_filled(self):
+        for row in ROWS:
+            while len(self.batches) > 2:
+                time.sleep(0.001)
+            self.batches.append(row)
+
+    def take(self):
+        while not self.batches:
+            time.sleep(0.001)
+        return self.batches.pop(0)
+
+
+def thread_fills_a_list():
+    stock = Stock()
+    start(stock.keep_filled)
+    for _ in range(12):
+        train(stock.take())
+
+
+def some_of(batches, count=4):
+    for _ in range(count):
+        yield torch.tensor(batches.get())
+
+
+def headers_share_a_queue():
+    batches = queue.Queue(2)
+    start(produce, batches)
+    for _ in range(3):
+        for batch in some_of(batches):
+            train(batch)
+
+
+def program_feeds():
+    child = subprocess.Popen(["seq", "0", "39"], stdout=subprocess.PIPE)
+    for _ in range(12):
+        train(ROWS[int(child.stdout.readline())])
+
+
 def pool_loads_ahead():
     pool = ThreadPoolExecutor(1)
     coming = pool.submit(ROWS.__getitem__, 0)
@@ -246,6 +304,39 @@ def monitor():
         train(batch)
         while not readings.empty():
             readings.get()
+
+
+def watch_norms(norms, history):
+    while True:
+        norms.append(time.monotonic())
+        history.append(torch.ones(2))
+        time.sleep(0.01)
+
+
+def log_all(entries):
+    while True:
+        entries.get()
+        time.sleep(0.05)
+
+
+def monitor_and_logger():
+    norms, history, entries = [], [], queue.SimpleQueue()
+    start(watch_norms, norms, history)
+    start(log_all, entries)
+    server = subprocess.Popen(["seq", "0", "39"], stdout=subprocess.PIPE)
+    server.stdout.readline()
+    for batch in ROWS[:12]:
+        train(batch)
+        entries.put((batch, norms[-1:]))
+    assert history
+    server.communicate()
+
+
+def one_header_reads_a_queue():
+    batches = queue.Queue(2)
+    start(produce, batches)
+    for batch in some_of(batches, 12):
+        train(batch)
 
 
 def serve(requests, answers):

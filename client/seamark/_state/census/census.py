@@ -10,6 +10,7 @@ from concurrent.futures import Future
 from typing import Any, Protocol
 
 from seamark._state.census import handovers, rule
+from seamark._state.census.feeds import Feeds
 from seamark._state.census.handovers import HANDOVERS, Work
 from seamark._state.census.iterators import NewIterators, OldIterators, Taker, sources_of
 from seamark._state.census.rule import SETUP, CensusFinding, Intake, Unfinished
@@ -43,6 +44,7 @@ class LoopStart:
         self.at = time.monotonic()
         self.old_iterators = OldIterators(baseline)
         self.new_iterators = NewIterators(baseline)
+        self.feeds = Feeds(baseline)
 
 
 class Census:
@@ -135,6 +137,7 @@ class Census:
             *start.new_iterators.uncounted(unsaved, self._is_counted, taker_of),
             *_results(unsaved, taker_of),
             *_queues(start, epoch_start, taker_of),
+            *start.feeds.findings(taker_of),
             *self._streams(start),
         ]
         for finding in findings:

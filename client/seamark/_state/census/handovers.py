@@ -7,6 +7,7 @@ iterable does to yield a batch, because fast-forwarding repeats that.
 from __future__ import annotations
 
 import functools
+import itertools
 import multiprocessing.pool
 import multiprocessing.process
 import multiprocessing.queues
@@ -25,6 +26,9 @@ from multiprocessing.connection import _ConnectionBase
 from types import FrameType
 from typing import Any
 
+import numpy as np
+import torch
+
 from seamark._base.logger_packages import is_logger_command
 from seamark._base.patching import patch
 from seamark._base.proc import stat_fields
@@ -32,13 +36,14 @@ from seamark._base.shown_paths import shown_path
 from seamark._base.user_code import is_users_function
 from seamark._state.census import threads
 from seamark._state.loaders.passes import taking_passes
-from seamark._state.variables.kinds import is_environment
+from seamark._state.variables import kinds
+from seamark._state.variables.model_search import MOST_FIELDS
 from seamark._worker.activity.steps import STEPS
 
 SAVING = re.compile("save|checkpoint")
 """Matches the names of functions that save, such as those with which Lightning and torch begin a background save."""
 POLLING = frozenset({"empty", "qsize", "poll"})
-"""The methods with which code takes only what has arrived. No two runs agree on that, so it has no position."""
+"""The methods with which code takes only what has arrived, such as the readings of a monitor."""
 SENDING = frozenset({"put", "put_nowait", "send"})
 MOST_WORK = 1_000
 """The number of records beyond which those of finished work are dropped at once."""
@@ -67,7 +72,7 @@ class Taken:
     Attributes:
         place: the file and line of the first call.
         sends: whether that code also sends items.
-        counts: False if that code polls, or belongs to a simulator or to the iterable of a loop.
+        counts: False if that code polls for items without arrays, or belongs to a simulator or to a loop's iterable.
         at: the monotonic time of the latest call.
     """
 
@@ -188,7 +193,12 @@ class Handovers:
         consumers = [thread for thread in self._consumers[channel].copy() if thread.is_alive()]
         return not consumers or (channel.empty() and not any(map(threads.is_busy, consumers)))
 
-    def note_get(self, caller: FrameType, channel: Any) -> None:
+    def has_counted(self, channel: Any) -> bool:
+        """Whether the script's calls show that ``channel`` may feed the loop."""
+        taken = self.taken.get(channel) if isinstance(channel, Hashable) else None
+        return taken is not None and taken.counts
+
+    def note_get(self, caller: FrameType, channel: Any, item: Any, *, blocks: bool = True) -> None:
         """Notes that the thread that trains has taken an item."""
         # A library's iterator that the script advances is a prefetcher.
         is_input = threads.is_of_script(caller) or caller.f_code.co_name in ("__next__", "next")
@@ -197,7 +207,8 @@ class Handovers:
         if (taken := self.taken.get(channel)) is None:
             names = caller.f_code.co_names
             owner = caller.f_locals.get("self") if "self" in caller.f_code.co_varnames else None
-            counts = POLLING.isdisjoint(names) and not is_environment(type(owner))
+            is_awaited = blocks and POLLING.isdisjoint(names)
+            counts = (is_awaited or has_arrays(item)) and not kinds.is_environment(type(owner))
             taken = self.taken[channel] = Taken(_place(caller), not SENDING.isdisjoint(names), counts, STEPS.ended)
         taken.last_step = STEPS.ended
         taken.at = time.monotonic()
@@ -218,8 +229,8 @@ def install() -> None:
     _patch_method(multiprocessing.process.BaseProcess, "start", HANDOVERS.note_process)
     _patch_method(subprocess.Popen, "__init__", HANDOVERS.note_program)
     _patch_method(queue.Queue, "put", HANDOVERS.note_put)
-    _patch_method(multiprocessing.queues.SimpleQueue, "get", HANDOVERS.note_get)
-    _patch_method(_ConnectionBase, "recv", HANDOVERS.note_get)
+    _patch_receiving(multiprocessing.queues.SimpleQueue, "get")
+    _patch_receiving(_ConnectionBase, "recv")
     _patch_get(queue.Queue)
     _patch_get(multiprocessing.queues.Queue)
 
@@ -249,6 +260,18 @@ def _patch_pool(kind: type, name: str, method_of_result: str) -> None:
     patch(kind, name, noted)
 
 
+def _patch_receiving(kind: type, name: str) -> None:
+    original = getattr(kind, name)
+
+    def receive(self: Any) -> Any:
+        item = original(self)
+        if _is_in_script():
+            HANDOVERS.note_get(sys._getframe(1), self, item)
+        return item
+
+    patch(kind, name, receive)
+
+
 def _patch_get(kind: Any) -> None:
     original = kind.get
 
@@ -256,11 +279,28 @@ def _patch_get(kind: Any) -> None:
         item = original(self, block, timeout)
         if block and threading.get_ident() != HANDOVERS.thread:
             HANDOVERS.note_consumer(self)
-        elif block and taking_passes() is None:
-            HANDOVERS.note_get(sys._getframe(1), self)
+        elif _is_in_script():
+            caller = sys._getframe(1)
+            if caller.f_code.co_name == "get_nowait":
+                caller = caller.f_back or caller
+            HANDOVERS.note_get(caller, self, item, blocks=block)
         return item
 
     patch(kind, "get", get)
+
+
+def has_arrays(item: Any, depth: int = 3) -> bool:
+    """Whether an item is or contains a tensor or an array, other than a single number. A batch does."""
+    if issubclass(type(item), torch.Tensor | np.ndarray):
+        return bool(item.ndim)
+    if not depth or type(item) in kinds.SCALARS or kinds.kind_of(item) is not kinds.Kind.OPEN:
+        return False
+    members = (each for part in kinds.container_kinds(type(item)) for each in _some_members(item, part))
+    return not issubclass(type(item), kinds.TRAINING_CLASSES) and any(has_arrays(each, depth - 1) for each in members)
+
+
+def _some_members(thing: Any, part: str) -> list[Any]:
+    return list(itertools.islice(kinds.each_member(thing, part), MOST_FIELDS))
 
 
 def _is_in_script() -> bool:

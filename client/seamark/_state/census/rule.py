@@ -70,6 +70,27 @@ def feeds_loop(intake: Intake, epoch_start: int | None) -> bool:
     return is_in_use and (intake.last_step > intake.first_step or intake.has_items)
 
 
+class Traffic(NamedTuple):
+    """What is on its way through a queue or a list that the loop uses, and from which no other thread takes.
+
+    Attributes:
+        has_filler: whether a thread of the script adds to it of its own accord.
+        has_items: whether items are waiting.
+        has_arrays: whether these contain tensors or arrays. Without items, the filler's variables count.
+        is_awaited: whether the loop blocks for each item.
+    """
+
+    has_filler: bool
+    has_items: bool
+    has_arrays: bool
+    is_awaited: bool
+
+
+def is_feed(traffic: Traffic) -> bool:
+    """Returns whether the loop trains on the items. A monitor sends numbers, and no loop waits for them."""
+    return (traffic.has_filler or traffic.has_items) and (traffic.has_arrays or traffic.is_awaited)
+
+
 class Unfinished(NamedTuple):
     """Work that the loop has given to a thread or a process.
 

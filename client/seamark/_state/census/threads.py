@@ -53,17 +53,23 @@ def waiting_for(channel: queue.Queue[object]) -> set[threading.Thread]:
     return {thread for thread in threading.enumerate() if any(map(is_in_get, stack_of(thread)))}
 
 
+def loop_around(frame: FrameType) -> range:
+    """Returns the lines of the outermost loop in which a frame is, if any."""
+    around = (lines for _, lines in _loops_in(frame.f_code.co_filename) if frame.f_lineno in lines)
+    return max(around, key=len, default=range(0))
+
+
 def _is_in_while(frame: FrameType) -> bool:
-    return any(frame.f_lineno in lines for lines in _while_loops(frame.f_code.co_filename))
+    return any(kind is ast.While and frame.f_lineno in lines for kind, lines in _loops_in(frame.f_code.co_filename))
 
 
 @functools.cache
-def _while_loops(file: str) -> list[range]:
-    """Returns the lines of each ``while`` loop. The bytecode can't tell, because its loops may be instrumented."""
+def _loops_in(file: str) -> list[tuple[type, range]]:
+    """Returns the kind and lines of each loop. The bytecode can't tell, because its loops may be instrumented."""
     try:
         with warnings.catch_warnings(action="ignore"):
             tree = ast.parse("".join(linecache.getlines(file)))
     except (SyntaxError, ValueError):  # the user is editing the file
         return []
-    loops = (node for node in ast.walk(tree) if isinstance(node, ast.While))
-    return [range(loop.lineno, (loop.end_lineno or loop.lineno) + 1) for loop in loops]
+    loops = (node for node in ast.walk(tree) if isinstance(node, ast.While | ast.For))
+    return [(type(loop), range(loop.lineno, (loop.end_lineno or loop.lineno) + 1)) for loop in loops]

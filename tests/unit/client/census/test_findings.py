@@ -182,6 +182,48 @@ def test_a_simulator_that_only_the_header_of_the_loop_uses_is_named_too() -> Non
     assert (loop.snapshot(), SUSPECTS.simulators) == ([], ("Game",))
 
 
+def fill_and_wait(add, item, filled, gate) -> None:
+    add(item)
+    add(item)
+    filled.set()
+    gate.wait()
+
+
+CHANNELS = {
+    "list": (list, "append"),
+    "deque": (collections.deque, "appendleft"),
+    "queue": (queue.Queue, "put"),
+    "simple queue": (queue.SimpleQueue, "put"),
+}
+
+
+@pytest.mark.parametrize("name", CHANNELS)
+@pytest.mark.parametrize(("item", "is_batch"), [({"x": [torch.ones(2)]}, True), (("load", torch.tensor(0.5)), False)])
+def test_a_thread_that_sends_batches_is_a_finding_and_one_that_sends_numbers_is_none(name, item, is_batch) -> None:
+    kind, method = CHANNELS[name]
+    channel, filled, gate = kind(), threading.Event(), threading.Event()
+    thread = threading.Thread(target=fill_and_wait, args=(getattr(channel, method), item, filled, gate))
+    thread.start()
+    try:
+        filled.wait()
+        loop = Loop(channel)
+        assert loop.snapshot() == []
+        for _ in range(2):
+            assert channel is not None
+            assert loop.snapshot() == (["the items that reach the loop through channel"] if is_batch else [])
+    finally:
+        gate.set()
+        thread.join()
+
+
+@pytest.mark.parametrize(("item", "count"), [(torch.ones(2), 1), (0.5, 0)])
+def test_a_polled_queue_feeds_the_loop_if_its_items_are_batches(item, count) -> None:
+    loop = Loop(channel := queue.Queue())
+    channel.queue.append(item)
+    channel.get_nowait()
+    assert len(loop.snapshot()) == count
+
+
 def test_a_task_of_the_loop_puts_off_snapshots_and_is_a_finding_if_it_never_ends(monkeypatch) -> None:
     monkeypatch.setattr(rule, "LONGEST_WAIT", 0.01)
     gate = threading.Event()
