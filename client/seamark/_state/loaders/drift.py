@@ -5,7 +5,7 @@ from __future__ import annotations
 import gc
 import itertools
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from types import FunctionType
 from typing import Any
 
@@ -29,12 +29,16 @@ class Drift:
 
     What the first batch sets up, such as an open file, does not count: a new worker sets it up again.
 
+    Args:
+        has_changed_data: a thorough look at the arrays and long containers, of which a signature has only a sample.
+
     Attributes:
         is_found: whether a later batch has changed them.
     """
 
-    def __init__(self, parts: Sequence[object]) -> None:
+    def __init__(self, parts: Sequence[object], has_changed_data: Callable[[], bool] = bool) -> None:
         self.is_found = False
+        self._has_changed_data = has_changed_data
         self._parts = parts
         self._first: list[Any] = []
         self._batches = 0
@@ -51,6 +55,8 @@ class Drift:
             self._first = now
         self.is_found = now != self._first
         self._due = began + PAUSE * (time.monotonic() - began)
+        if not self.is_found and self._batches.bit_count() == 1 and self._batches > 1:
+            self.is_found = self._has_changed_data()
 
 
 def signature_of(parts: Sequence[object]) -> list[Any]:

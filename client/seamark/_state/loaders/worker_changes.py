@@ -11,11 +11,12 @@ import torch
 from torch import nn
 from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 
+from seamark._base.allowance import Allowance
 from seamark._base.free_memory import total_bytes
 from seamark._base.user_code import is_users_class
 from seamark._state.encoding import NotCopied, from_bytes, to_bytes
 from seamark._state.loaders.drift import signature_of
-from seamark._state.variables.baseline import Baseline
+from seamark._state.variables.baseline import Baseline, shown
 from seamark._state.variables.reader import VariableReader
 from seamark._state.variables.scopes import Scopes
 from seamark._state.variables.watches import SMALL_BYTES, LongWatch
@@ -27,7 +28,11 @@ TIME_SHARE = 0.05
 FREE_SECONDS = 0.2
 """Packing the changes may take this much CPU time, or `TIME_SHARE` of the time since they were last packed."""
 READ_BYTES = 16 << 20
-"""The size above which an array counts as unchanged. Each worker would otherwise read all the data at its start."""
+"""The size up to which the arrays of a dataset that looks changed are read in each epoch."""
+READING_SHARE, READING_AT_ONCE = 0.005, 2.0
+"""The share of the time, and the seconds at once, in which a worker reads all of its data to find other changes."""
+READ_ITEMS = 1_024
+"""The number of a long container's items that are read. Reading objects makes a forked process copy their memory."""
 
 _NO_OTHERS = Others(is_kept=lambda _: False, parameter_like=lambda _: None, position_of=lambda _: None)
 
@@ -47,7 +52,12 @@ class WorkerChanges:
         # The training process has these too, and saves them itself.
         shared = [id(tensor) for _, tensor in self._baseline.things(torch.Tensor) if _is_shared(tensor)]
         self._baseline.watches.drop(shared)
-        self._baseline.watches.read_digests(READ_BYTES)
+        self._baseline.watches.distant.clear()
+        for watch in self._baseline.watches.all.values():
+            if isinstance(watch, LongWatch):
+                watch.stride = len(watch.first) // READ_ITEMS + 1
+        self._reading = Allowance(READING_SHARE, READING_AT_ONCE, time.monotonic())
+        self._read_all_data()
         self._packed_at = time.monotonic()
         self._is_too_slow = False
 
@@ -55,10 +65,12 @@ class WorkerChanges:
         """Returns the changes, which are empty if there are none.
 
         Raises:
-            NotCopied: they would slow the training down or fill the memory, as a cache of all samples does.
+            NotCopied: they would slow the training down or fill the memory, as a cache of all samples does. Or they
+                contain objects that can't be saved, and that the worker collects.
         """
         if self._is_too_slow:
             raise NotCopied("they take too long to pack")
+        self._read_all_data()
         began = time.process_time()
         saved = self._written()
         has_changes = saved["changes"] or saved["data"]
@@ -67,6 +79,17 @@ class WorkerChanges:
         self._is_too_slow = time.process_time() - began > max(FREE_SECONDS, TIME_SHARE * (now - self._packed_at))
         self._packed_at = now
         return packed
+
+    def has_changed_data(self) -> bool:
+        """Whether an array, a long container or one of its items is known to have changed."""
+        self._read_all_data()
+        return bool(self._baseline.watches.known_changes())
+
+    def _read_all_data(self) -> None:
+        began = time.monotonic()
+        if self._reading.has_time(began):
+            self._baseline.watches.read_digests()
+            self._reading.charge(time.monotonic() - began, time.monotonic())
 
     def load(self, packed: bytes) -> None:
         """Applies a result of `packed`, possibly from another process."""
@@ -89,6 +112,8 @@ class WorkerChanges:
             writer.add_holder(holder)
         for number, watch in changed.items():
             writer.add_watched(number, watch)
+        if writer.obstacles:
+            raise NotCopied(", ".join(f"{what} in {shown(path)}" for path, what in writer.obstacles.items()))
         return writer.result()
 
 

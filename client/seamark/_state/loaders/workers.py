@@ -17,6 +17,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from torch.utils.data import IterableDataset, get_worker_info
 
+from seamark._base.ladder import Obstacle, Rung
+from seamark._state.known_losses import note_obstacle
 from seamark._state.loaders.counters import epoch_counters_in, generators_in
 from seamark._state.loaders.drift import Drift
 from seamark._state.random_numbers import global_generators, set_state, state_of
@@ -64,7 +66,7 @@ class WorkerState(Generators):
         is_stream = isinstance(dataset, IterableDataset)
         # The script's set_epoch() does not reach a lasting worker, but it would reach a new one.
         self._counters = epoch_counters_in(dataset) if is_stream or is_lasting else {}
-        self._drift = None if is_stream else Drift([dataset, collate])
+        self._drift = None if is_stream else Drift([dataset, collate], self._has_changed_data)
         self._error = ""
         self._changes: WorkerChanges | None = None
         if is_lasting:
@@ -74,6 +76,12 @@ class WorkerState(Generators):
             with self._giving_up():
                 saved_apart = set(map(id, self._generators.values()))
                 self._changes = WorkerChanges({"dataset": dataset, "collate": collate}, saved_apart)
+
+    def _has_changed_data(self) -> bool:
+        with self._giving_up():
+            if self._changes and self._changes.has_changed_data():
+                return True
+        return bool(self._error)
 
     def report_after_batch(self, seconds: float) -> WorkerReport:
         """Returns the report for a batch that has taken this long to load."""
@@ -93,7 +101,7 @@ class WorkerState(Generators):
 
     @contextlib.contextmanager
     def _giving_up(self) -> Iterator[None]:
-        """Stops saving the changes after an error, which must not end the worker. A resume compares its batches."""
+        """Stops saving the changes after an error, which must not end the worker. It becomes an obstacle."""
         try:
             yield
         except Exception as error:
@@ -249,6 +257,8 @@ class Workers:
         self.has_drift |= report.has_drift
         if report.error:
             SUSPECTS.add_possible([self._name], f"the changes in their datasets are not saved: {report.error}")
+            # They may be a mere cache. If they are not, even the anchor lacks those of the earlier epochs.
+            note_obstacle(Obstacle(f"the changes of {self._name}", Rung.REPLAY, is_certain=False))
         whole = report.states | {CHANGES: report.changes} if report.changes else report.states
         if isinstance(order, _Question):
             self._answers.get(order.mark, {})[report.worker] = whole

@@ -120,6 +120,7 @@ class LongWatch:
     Attributes:
         first: the container's initial items.
         has_first_items: whether these still have their initial contents, whether or not the container has them.
+        stride: the distance between the items whose contents are read.
     """
 
     def __init__(self, thing: Any, part: str, is_skipped: IsSkipped) -> None:
@@ -130,6 +131,7 @@ class LongWatch:
         self.first_digest: object = None
         self.has_changed = False
         self.has_first_items = True
+        self.stride = 1
         self._are_constant: bool | None = None
         self._first_of_items: int | None = None
         self._sorted_ids: tuple[Any, Any] | None = None
@@ -152,10 +154,10 @@ class LongWatch:
     def read_items(self) -> None:
         """Looks for changes inside of the initial items."""
         if self._are_constant is None:
-            self._are_constant = _are_constant(self.first)
+            self._are_constant = _are_constant(self.first[:: self.stride])
         if self._are_constant or not self.has_first_items:
             return
-        digest = _digest_of_items(self.first, self._is_skipped)
+        digest = _digest_of_items(itertools.islice(self.first, 0, None, self.stride), self._is_skipped)
         if self._first_of_items is None:
             self._first_of_items = digest
         elif digest != self._first_of_items:

@@ -56,6 +56,7 @@ from seamark._state.variables.baseline import LONG, Baseline, Contents, Node, Pa
 from seamark._state.variables.equal_functions import are_equal, handles_in, has_its_first_hooks
 from seamark._state.variables.kinds import ATOMS, ATTRIBUTES, ITEMS, SCALARS, SEQUENCE, Kind, class_name
 from seamark._state.variables.leave_out import left_out
+from seamark._state.variables.losses import collects, may_change_training
 from seamark._state.variables.packing import Packer
 from seamark._state.variables.watches import LongWatch, OpaqueWatch, Watch
 from seamark._torch import data_loader, gpu
@@ -111,6 +112,7 @@ class VariableWriter:
         nodes: the nodes so far.
         unsaved_data: maps the path of each value that is too large, or is a container of the baseline with an
             object that can't be saved, to a noun phrase for what is missing.
+        obstacles: the same for those whose loss may change the training, and for such opaque objects.
         sizes: maps the path of each value that has tensors or arrays to their bytes and the value.
         for_census: the objects of the process and the iterators without a position, each with its path.
     """
@@ -133,6 +135,7 @@ class VariableWriter:
         self._unsaved = ""
         """What the value that is being written lacks."""
         self.unsaved_data: dict[Path, str] = {}
+        self.obstacles: dict[Path, str] = {}
         self.sizes: dict[Path, tuple[int, Any]] = {}
         self.for_census: list[tuple[Path, Any]] = []
 
@@ -194,6 +197,7 @@ class VariableWriter:
         self._is_in_data_set = node.is_data_set
         if isinstance(watch, OpaqueWatch):
             self._data.append((node.path, self._within(node.path, self._left, thing)))
+            self._note_obstacle(node.path)
         elif not isinstance(watch, LongWatch):
             self._data.append((node.path, self._within(node.path, self._node_of_data, thing)))
         elif (order := watch.order()) is not None:
@@ -281,6 +285,7 @@ class VariableWriter:
         found = self._within(path, lambda whole: self._part(whole, part), thing)
         if self._unsaved:
             self.unsaved_data[path] = self._unsaved
+            self._note_obstacle(path, is_history=collects(self._baseline, thing))
         if found[0] == "left":
             self._data.append((path, found))
         else:
@@ -303,10 +308,16 @@ class VariableWriter:
             del self.nodes[nodes:], self._tensors[tensors:]
             self._unsaved = "the deeply nested data" if isinstance(error, RecursionError) else "the large data"
             self.unsaved_data[path] = self._unsaved
+            self._note_obstacle(path, is_history=isinstance(error, _TooLarge) and self._takes_tensors)
             return "left", 0, True
         if len(self._tensors) > tensors:
             self.sizes[path] = sum(tensor.nbytes for tensor in self._tensors[tensors:]), thing
         return written
+
+    def _note_obstacle(self, path: Path, *, is_history: bool = False) -> None:
+        # What is too large for a smaller budget comes from a snapshot.
+        if self._room is WHOLE and may_change_training(self._baseline, path, is_history=is_history):
+            self.obstacles[path] = self._unsaved
 
     def _left(self, thing: Any) -> tuple[Any, ...]:
         self._unsaved = f"the {type(thing).__name__}"

@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import itertools
 import random
+import re
 from collections import deque
 from typing import ClassVar
 
 import numpy as np
 import pytest
 import torch
-from torch.utils.data import DataLoader, Subset
+from torch.utils.data import DataLoader, Dataset, Subset
 
-from seamark._state.known_losses import forget_losses, known_losses
+from seamark._base.ladder import Rung
+from seamark._state.known_losses import forget_losses, forget_obstacles, known_losses, known_obstacles
 from seamark._state.loaders import worker_changes
 from seamark._state.loaders.batches import Epoch
 from seamark._state.loaders.drift import Drift
@@ -30,7 +32,9 @@ def _own_process(monkeypatch):
     monkeypatch.setattr(SUSPECTS, "possible", ())
     watch_loaders()
     forget_losses()
+    forget_obstacles()
     yield
+    forget_obstacles()
     new_process()
 
 
@@ -62,7 +66,7 @@ def check_resume_in_third_epoch(make, taken: int = 17) -> DataLoader:
     found = as_lists(epoch)
     torch.set_rng_state(states)
     assert found + as_lists(loader) == wanted
-    assert (known_losses(), SUSPECTS.possible) == ((), ())
+    assert (known_losses(), known_obstacles(), SUSPECTS.possible) == ((), (), ())
     return loader
 
 
@@ -102,13 +106,59 @@ def test_workers_that_change_nothing_save_nothing_and_skip_their_batches() -> No
     assert [CHANGES in each for each in states.values()] == [False, False]
 
 
-def test_changes_that_would_fill_the_memory_are_suspected_and_not_saved(monkeypatch) -> None:
+def test_changes_that_would_fill_the_memory_are_an_obstacle(monkeypatch) -> None:
     monkeypatch.setattr(worker_changes, "MEMORY_SHARE", 0.0)
     loader = loader_of(Remembering(8), 1, persistent_workers=True)
     list(loader)
     ((*_, states),) = running_workers()
     assert CHANGES not in states[0]
     assert SUSPECTS.possible == ("the workers that load Remembering",)
+    assert known_obstacles() == (("the changes of the workers that load Remembering", Rung.REPLAY, False),)
+
+
+class Matching(Dataset):
+    def __init__(self, matches) -> None:
+        self.matches = matches
+
+    def __len__(self) -> int:
+        return 4
+
+    def __getitem__(self, index: int) -> int:
+        if type(self.matches) is dict:
+            self.matches[index] = re.match("a", "a")
+        else:
+            self.matches.append(re.match("a", "a"))
+        return index
+
+
+@pytest.mark.parametrize(("kind", "count"), [(list, 1), (deque, 1), (dict, 0)])
+def test_a_history_that_cannot_be_saved_is_an_obstacle_and_a_cache_is_none(kind, count: int) -> None:
+    loader = loader_of(Matching(kind()), 1, persistent_workers=True)
+    list(loader)
+    running_workers()
+    assert len(known_obstacles()) == count
+
+
+class Visited(Dataset):
+    """Counts the visits of each sample in places that a sample of the data misses."""
+
+    def __init__(self, place: str) -> None:
+        self.place = place
+        self.array = np.zeros(17 << 20, np.uint8)
+        self.items = [[0] for _ in range(1_000)]
+
+    def __len__(self) -> int:
+        return 24
+
+    def __getitem__(self, index: int) -> int:
+        counts, at = (self.array, index + 1) if self.place == "array" else (self.items[index + 1], 0)
+        counts[at] += 1
+        return int(counts[at])
+
+
+@pytest.mark.parametrize("place", ["array", "items"])
+def test_a_few_changes_in_large_data_are_saved(place: str) -> None:
+    check_resume_in_third_epoch(lambda: loader_of(Visited(place), 1, persistent_workers=True))
 
 
 NOTES: list[int] = []
