@@ -11,6 +11,7 @@ from support.trials import KILLED, notes, read
 SETUP = """\
 import copy, os, signal, sys, torch
 from parts import build, finish, update
+from seamark._storage.disk.disk_storage import wait_for_writes
 
 model, optimizer = build()
 rows = torch.randn(8, 4)
@@ -133,6 +134,71 @@ def test_a_resume_that_later_weights_lead_astray_falls_back(trial, tmp_path, scr
     codes = [trial(out, script, kill_at=15), trial(out, script), trial(out, script)]
     assert codes == [KILLED, RESTART_ALL_EXIT_CODE, 0], read(out)
     assert read(out, "result") == read(plain, "result")
+
+
+LATER = {
+    "generator": ("stream = (rows + number for number in range(99))", "show(next(stream))", "pass"),
+    "generator in a loop": (
+        "import itertools\nstream = (rows + number for number in range(99))\n"
+        "def evaluate(batches):\n    for batch in itertools.islice(batches, 2):\n        show(batch)",
+        "evaluate(stream)",
+        "pass",
+    ),
+    "moments": ("", "show(torch.tensor([each['exp_avg'].sum() for each in optimizer.state.values()]))", "pass"),
+    "state_dict": ("", "show(optimizer.state_dict()['state'].get(0, {}).get('exp_avg', rows))", "pass"),
+    "large tensor": ("scores = torch.zeros(300_000)", "show(scores)", "scores[step] += 1"),
+    "replaced tensor": ("scores = torch.zeros(300_000)", "show(scores)", "scores = scores + 1"),
+    "attribute": (
+        "class Miner:\n    def report(self):\n        show(self.scores)\n"
+        "miner = Miner()\nminer.scores = torch.zeros(300_000)",
+        "miner.report()",
+        "miner.scores[step] += 1",
+    ),
+}
+STEPS = """\
+for step in range(4):
+    update(optimizer, model(torch.randn(4, 4)).square().mean())
+    wait_for_writes()
+    {}
+"""
+
+
+def with_steps(top: str, step: str) -> str:
+    return "for epoch in range(4):\n" + textwrap.indent(f"{top}\n{STEPS.format(step)}", "    ")
+
+
+@pytest.mark.parametrize("kind", LATER)
+def test_a_top_that_reads_state_which_is_not_kept_is_repeated_from_the_anchor(trial, tmp_path, script, kind):
+    setup, top, step = LATER[kind]
+    out = check_resumes(trial, tmp_path, script, f"{setup}\n{with_steps(top, step)}", step=15)
+    assert "falls back to the start of the epoch" in read(out)
+
+
+def test_an_inner_epoch_is_no_anchor_for_an_outer_top_that_reads_such_state(trial, tmp_path, script):
+    inner = textwrap.indent(with_steps("pass", "scores[step] += 1"), "    ")
+    loops = f"scores = torch.zeros(300_000)\nfor turn in range(3):\n    show(scores)\n{inner}"
+    check_resumes(trial, tmp_path, script, loops, step=43)
+
+
+def test_the_code_between_two_inner_loops_may_read_what_the_first_has_made_large(trial, tmp_path, script):
+    first = STEPS.format("kept.append(torch.ones(300_000))")
+    loops = with_steps(f"kept.clear()\n{first}show(torch.cat(kept))", "kept[step] += 1")
+    out = check_resumes(trial, tmp_path, script, f"kept = []\n{loops}", step=23)
+    assert "falls back to the start of the epoch" in read(out)
+
+
+def test_an_ordinary_top_resumes_from_the_snapshot_although_the_steps_use_such_state(trial, tmp_path, script):
+    setup = """\
+scores, losses = torch.zeros(300_000), []
+stream = (number for number in range(99))
+loader = torch.utils.data.DataLoader(rows, 4)
+
+def rate_of(optimizer):
+    return optimizer.param_groups[0]["lr"] + optimizer.state_dict()["param_groups"][0]["lr"]
+"""
+    top = "model.train()\nlosses.clear()\nfor batch in loader:\n    show(model(batch).detach() * rate_of(optimizer))"
+    step = "scores[step] += next(stream); losses += [0.0] * 9999"
+    assert notes(check_resumes(trial, tmp_path, script, setup + with_steps(top, step), step=11)) == []
 
 
 def test_an_error_at_the_top_of_a_resumed_epoch_is_no_reason_to_fall(trial, tmp_path, script):

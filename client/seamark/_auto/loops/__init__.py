@@ -10,6 +10,7 @@ unseen_updates  detects weight updates that bypass the optimizer hook
 meeting         determines whether all ranks train in the same loop
 start           builds the state from the objects that the script has when a loop starts
 cursor          saves a position in nested loops, and fast-forwards to it, with ``headers``
+tops            finds out whether the code before an inner loop reads state that a resume can't give back
 iterators       saves the iterators in variables, with ``followed``, ``container_iterators`` and ``generator_calls``
 lent            counts the items that a loop takes from an iterator which outlives it
 time_stamps     restores the variables that hold a timestamp taken during setup

@@ -10,7 +10,7 @@ The full state is loaded at the innermost loop, so nothing is counted twice.
 from __future__ import annotations
 
 import functools
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 from seamark._auto.adapters.attaching import Unsupported, refuse
@@ -18,6 +18,8 @@ from seamark._auto.adapters.trainings import RecordedTraining, name_protected, p
 from seamark._auto.loops import time_stamps
 from seamark._auto.loops.iterators import ScriptIterators
 from seamark._auto.loops.level import Level, Saved
+from seamark._auto.loops.rewriting import Site
+from seamark._auto.loops.tops import check_top
 from seamark._auto.loops.unseen_updates import HandUpdates
 from seamark._auto.run.script_run import ScriptRun
 from seamark._base.aborts import RunRefused
@@ -31,6 +33,7 @@ from seamark._state.first_weights import Stretch
 from seamark._state.schema import Metadata, PackedState, entries
 from seamark._state.tracked_state import does_not_fit
 from seamark._state.unchanged import UnchangedTensors
+from seamark._state.variables.variables import Omitted
 from seamark._torch.group import own_rank
 from seamark._worker.activity.steps import timed
 from seamark._worker.calls.running_calls import why_no_rank
@@ -45,6 +48,7 @@ class Cursor:
         levels: the running loops. The caller keeps this sequence up to date.
         outermost: the entry of ``levels`` that is the outermost training loop.
         optimizer: the optimizer that is about to make its first update, or None when resuming.
+        sites: returns the loops that have trained.
 
     Attributes:
         by_hand: stands for the optimizer of a loop that has none.
@@ -54,7 +58,13 @@ class Cursor:
     """
 
     def __init__(
-        self, script: ScriptRun, levels: Sequence[Level], outermost: Level, optimizer: Any, iterators: ScriptIterators
+        self,
+        script: ScriptRun,
+        levels: Sequence[Level],
+        outermost: Level,
+        optimizer: Any,
+        iterators: ScriptIterators,
+        sites: Callable[[], list[Site]],
     ) -> None:
         assert outermost.start is not None
         self.script = script
@@ -67,6 +77,9 @@ class Cursor:
         self.state.epoch = lambda: levels[-1].items if levels and not levels[-1].has_inner else None
         self.state.census.loops = functools.partial(_headers_of, levels)
         self._is_of_earlier_run = False
+        self._sites = sites
+        self._unrepeatable: set[Site] = set()
+        """The loops whose code before an inner loop reads state that a resume can't give back."""
         time_stamps.record(script, self.start.baseline, outermost.key)
 
     def open(self, lifecycle: Lifecycle, max_overhead: Overhead) -> None:
@@ -111,6 +124,7 @@ class Cursor:
         return (level for level in self._levels if level.trains)
 
     def _position(self) -> PackedState:
+        self._check_tops(self._levels[:-1])
         by_hand = entries(loop_without_optimizer=self.by_hand.site) if self.by_hand else {}
         return (
             entries(levels=[level.packed() for level in self._training_levels()]) | by_hand | packed_files(self.script)
@@ -129,6 +143,42 @@ class Cursor:
     def has_epochs(self, level: Level) -> bool:
         """Whether the iterations of a loop around another are epochs, and not batches that get several updates."""
         return level is self.outermost or level.source.first_number is not None
+
+    def can_anchor(self, level: Level) -> bool:
+        """Whether an iteration of a loop is an epoch from whose start a resume gives the outer loops their state."""
+        around = self._levels[: self._levels.index(level)]
+        if not self.has_epochs(level):
+            return False
+        self._check_tops(around)
+        return not any(each.site in self._unrepeatable for each in around)
+
+    def keep_top(self, level: Level) -> None:
+        """Keeps the small values with which an iteration of a loop around another begins."""
+        level.top = self.moment()
+        self._note_omitted(level)
+
+    def note_ended_loop(self, level: Level) -> None:
+        """Adds the variables that an inner loop has made too large for the code which follows it in ``level``."""
+        if variables := self.state.variables:
+            large, iterators = level.omitted or Omitted((), {})
+            level.omitted = Omitted(tuple({*large, *variables.omitted.large}), iterators)
+
+    def _note_omitted(self, level: Level) -> None:
+        level.omitted = self.state.variables.omitted if self.state.variables else None
+        level.checked_after = None
+
+    def _check_tops(self, levels: Sequence[Level]) -> None:
+        """Checks the code that a resume in the running inner loop would run again in these loops."""
+        variables = self.state.variables
+        for level in levels:
+            is_known = level.site in self._unrepeatable or level.checked_after == len(level.ended)
+            if is_known or not (variables and level.omitted):
+                continue
+            level.checked_after = len(level.ended)
+            around = {each.site for each in self._levels[: self._levels.index(level) + 1]}
+            with contained():
+                if not check_top(level.site, set(self._sites()) - around, variables, level.omitted):
+                    self._unrepeatable.add(level.site)
 
     def stretch_in(self, level: Level, ended: int = 0) -> Stretch:
         """Identifies the code of a loop's iteration that follows ``ended`` of its inner training loops."""
@@ -182,6 +232,8 @@ class Cursor:
             self.name()
         self._lifecycle.step_begins()
         if level.has_inner and self._lifecycle.is_stepping:
+            self.small_variables()
+            self._note_omitted(level)
             self.watch_weights(level)
         return [] if saved.get("is_over") else item
 

@@ -32,6 +32,10 @@ class Discovery:
         """Returns whether a loop has trained before, or has never ended without an update."""
         return name in self._training or not self._without_update[name]
 
+    def training_sites(self) -> list[Site]:
+        """Returns the loops that have trained."""
+        return [self._sites[name] for name in self._training & self._sites.keys()]
+
     def note_training(self, names: Iterable[str]) -> None:
         """Records that these loops train, so that they are tracked from now on."""
         self._training.update(names := set(names))

@@ -19,6 +19,7 @@ from seamark._state.loop_position import packed_position, unpacked_position
 from seamark._state.random_numbers import get_random_numbers
 from seamark._state.schema import Position
 from seamark._state.variables.kinds import attributes_of
+from seamark._state.variables.variables import Omitted
 from seamark._torch.group import on_all_ranks, own_rank, world_size
 from seamark._torch.hooks import autograd_nodes
 
@@ -116,6 +117,8 @@ class Level:
         trains: whether one of the run's optimizers has stepped inside the loop.
         entry, top: the small values of the state before the loop's header was evaluated, and before the current
             iteration. None before the first update, because a restarted process then has the same values anyway.
+        omitted: the variables that ``top`` lacks; None if it needs no check.
+        checked_after: the number of ``ended`` loops at the latest check of the code before the running inner loop.
         variables: only the small variables, saved instead of ``top``. They suffice to repeat the last iteration.
         has_older_variables: whether ``variables`` is from an earlier iteration, because the current one was not known
             to be the last.
@@ -131,6 +134,8 @@ class Level:
         self.trains = self.has_inner = self.has_older_variables = self.is_exhausted = False
         self.entry: bytes | None = None
         self.top: bytes | None = None
+        self.omitted: Omitted | None = None
+        self.checked_after: int | None = None
         self.variables: dict[str, Any] | None = None
         self.ended: list[bytes] = []
         self.executions = Counter[str]()

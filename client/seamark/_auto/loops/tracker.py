@@ -358,12 +358,12 @@ class Tracker:
             cursor.state.is_cut_short = script_handlers.stop_request() > 0
         if level.has_inner:
             cursor.forget_weights(level)
-            level.top = cursor.moment()
+            cursor.keep_top(level)
             cursor.state.is_in_last_epoch = level.items.taken == level.items.length
         if self._has_updated:
             self._has_updated = self._has_voted = False
             lifecycle.step_ended()
-            if level.has_inner and cursor.has_epochs(level):
+            if level.has_inner and cursor.can_anchor(level):
                 lifecycle.epoch_begins()
             lifecycle.step_begins()
         elif level.items.taken > 1 and not level.has_inner:
@@ -408,7 +408,7 @@ class Tracker:
         """Whether the inner loop ``level`` is expected to be the last that trains in its epoch."""
         parent = self.levels[self.levels.index(level) - 1]
         has_more = self._discovery.expects_inner_loop(parent.site.name, len(parent.ended) + 1)
-        return cursor.has_epochs(parent) and not has_more
+        return not has_more and cursor.can_anchor(parent)
 
     def _leave(self, level: Level) -> None:
         if level not in self.levels:
@@ -447,6 +447,7 @@ class Tracker:
         with contained():
             final = cursor.small_variables() if level.has_older_variables else None
             parent.ended.append(level.packed_at_end(final))
+            cursor.note_ended_loop(parent)
         if not level.has_inner and self._discovery.note_length(level.site.name, level.items.length):
             parent.has_inner = len(parent.ended) > 1
         cursor.forget_weights(parent, only_inner=parent.has_inner)
@@ -566,7 +567,7 @@ class Tracker:
                     f"the script has reached the limit of {MAX_TRAINING_LOOPS} training loops, each of which a restart "
                     "has to pass through"
                 )
-            cursor = Cursor(self._run, self.levels, owner, optimizer, self.iterators)
+            cursor = Cursor(self._run, self.levels, owner, optimizer, self.iterators, self._discovery.training_sites)
             self._cursor, self._meeting = cursor, Meeting(f"{owner.site.name}/{owner.number}")
             self._run.begin_training(is_custom_loop=True)
         except Exception as error:
@@ -631,7 +632,8 @@ class Tracker:
         if self._is_saved_training(level):
             self._reached.add(level.key)
             try:
-                self._cursor = Cursor(self._run, self.levels, level, None, self.iterators)
+                sites = self._discovery.training_sites
+                self._cursor = Cursor(self._run, self.levels, level, None, self.iterators, sites)
             except Unsupported as reason:
                 raise RunRefused(f"the run in {self._run.directory} can't resume, because {reason}") from None
             self._run.begin_training(is_custom_loop=True)

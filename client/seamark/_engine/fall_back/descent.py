@@ -111,6 +111,7 @@ class _Knowledge(NamedTuple):
     has_loaded_later_files: bool
     edits: list[str]
     seconds: float
+    begins_epoch: bool
 
 
 class Descent:
@@ -153,7 +154,7 @@ class Descent:
         self._step = self.newest_step
         """The step from which this attempt continues."""
         self._origin, seconds = _progress_of(saved)
-        told = self._exchange(seconds, saved.get("taken_at", 0.0), has_state=newest is not None)
+        told = self._exchange(seconds, saved, has_state=newest is not None)
         self._announced = max(each.announced for each in told)
         self.follows_fall = bool(self._announced)
         self._earlier_doubts = self._history.doubts
@@ -166,11 +167,11 @@ class Descent:
         self._has_loaded_later_files = any(each.has_loaded_later_files for each in told)
         has_other_size = saved.get("generators", (0, world_size()))[1] != world_size()
         self._is_on = newest is not None and not (is_asked_for or has_other_size or _has_ended(saved))
-        self._anchor_step = self.newest_step if saved.get("begins_epoch") else None
+        self._anchor_step = self.newest_step if all(each.begins_epoch for each in told) else None
         self._began = time.monotonic()
         self._has_new_obstacles = False
 
-    def _exchange(self, seconds: float, saved_at: float, *, has_state: bool) -> list[_Knowledge]:
+    def _exchange(self, seconds: float, saved: Metadata, *, has_state: bool) -> list[_Knowledge]:
         history = self._history
         history.read_memory()
         if has_state and own_rank() == 0:
@@ -178,8 +179,11 @@ class Descent:
         announced = self._announcement.read_header() if self._announcement else b""
         script = self._script
         own_checkpoint = script.own_checkpoint if has_state else ""
-        edits = script.edits_since(saved_at) if has_state and own_rank() == 0 else []
-        own = _Knowledge(history.entries, announced, own_checkpoint, script.has_loaded_later_files, edits, seconds)
+        edits = script.edits_since(saved.get("taken_at", 0.0)) if has_state and own_rank() == 0 else []
+        begins_epoch = saved.get("begins_epoch", False)
+        own = _Knowledge(
+            history.entries, announced, own_checkpoint, script.has_loaded_later_files, edits, seconds, begins_epoch
+        )
         told: list[_Knowledge] = gather(own)
         history.entries = set().union(*(each.entries for each in told))
         if announced:

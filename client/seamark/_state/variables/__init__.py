@@ -6,7 +6,7 @@ dataset therefore costs nothing, and a new process keeps its own files, devices 
 
 ``scopes`` reads and sets variables, and ``liveness`` excludes variables that are never read again. ``kinds`` classifies
 objects. ``watches`` detects changes in large objects, with ``digests``. ``model_search`` finds the models that lie
-beyond the limits of the baseline's walk.
+beyond the limits of the baseline's walk. ``reach`` finds the objects that a piece of code may read.
 
 ``writer`` serializes the changes and documents their format, and ``packing`` puts long containers into arrays.
 ``reader`` applies them, using ``unpacking``, ``functions`` for closures, ``nodes`` for references, and ``first_use``

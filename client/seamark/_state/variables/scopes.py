@@ -115,6 +115,18 @@ class Scopes:
         _release(frame, variables)
 
 
+def code_since(file: str, loop: range) -> list[tuple[CodeType, Variables, range]]:
+    """Returns the code, the variables and the passed lines of each running function, from the body of a loop on."""
+    found: list[tuple[CodeType, Variables, range]] = []
+    for _, frame in _frames():
+        code, variables = frame.f_code, frame.f_locals
+        if found or (code.co_filename == file and frame.f_lineno in loop):
+            first = code.co_firstlineno if found else loop.start + 1
+            found.append((code, {**frame.f_globals, **variables}, range(first, frame.f_lineno)))
+        _release(frame, variables)
+    return found
+
+
 def _frames() -> Iterator[tuple[str, FrameType]]:
     """Yields the scope name and frame of each of the script's stack frames, outermost first."""
     frames = []

@@ -9,7 +9,7 @@ import math
 import time
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 import torch
 
@@ -60,6 +60,18 @@ class Iterators(Protocol):
         """Returns an iterator at this position, or `MISSING`. The first two arguments may be `MISSING` too."""
 
 
+class Omitted(NamedTuple):
+    """The changed values that `Variables.small` has left out.
+
+    Attributes:
+        large: the paths of those that are too large.
+        iterators: the paths of the iterators without a quick position, by id. One that replaces them is not meant.
+    """
+
+    large: tuple[Path, ...]
+    iterators: Mapping[int, Path]
+
+
 class Variables:
     """Saves and restores the script's variables that have changed since a baseline.
 
@@ -67,6 +79,7 @@ class Variables:
         iterators: None if the script's calls of ``next()`` are not seen.
         optimizers: the optimizers whose state is saved elsewhere in the snapshot, by name.
         missed_optimizers: those that the loop steps, and that are older than the baseline but not in it.
+        omitted: what the latest result of `small` lacks.
         restored_names: the variables, attributes and items that the latest `load` has restored.
         keeps_constants: whether the script may have been edited, so that its constants are not restored.
         kept_constants: the name, saved value and present value of each constant that differs for that reason.
@@ -77,6 +90,7 @@ class Variables:
         self.optimizers: dict[str, torch.optim.Optimizer] = {}
         self.missed_optimizers = weakref.WeakSet[Any]()
         self.clocks = ClockReadings(baseline)
+        self.omitted = Omitted((), {})
         self.restored_names: tuple[str, ...] = ()
         self.keeps_constants = False
         self.kept_constants: dict[tuple[str, Any, Any], None] = {}
@@ -159,7 +173,28 @@ class Variables:
 
         Tensors are not copied.
         """
-        return self._write(SMALL, tuple, looks=looks).result()
+        writer = self._write(SMALL, tuple, looks=looks)
+        nodes = self.baseline.nodes
+        followed = self.iterators.ids() if self.iterators else set()
+        moved = [nodes[number] for number in nodes.keys() & (followed | self._passes)]
+        unplaced = [node for node in moved if not (_is_placed_by_file(node) or self._is_quick(node.get()))]
+        found = [*writer.for_census, *((node.path, node.get()) for node in unplaced)]
+        iterators = {id(thing): path for path, thing in found if kinds.kind_of(thing) is Kind.ITERATOR}
+        self.omitted = Omitted(tuple(writer.unsaved_data), iterators)
+        return writer.result()
+
+    def named(self, omitted: Omitted) -> dict[int, str]:
+        """Returns the names of the objects that now stand for the ``omitted`` values, by id."""
+        scopes = self.baseline.variables(also_unused=True)
+        found = dict(omitted.iterators)
+        for path in omitted.large:
+            if len(path) == 3:
+                found[id(scopes.get(path[0], {}).get(path[-1]))] = path
+            elif node := self.baseline.resolve(path[:-2]):
+                found[id(kinds.contents(node.get(), path[-2]).get(path[-1]))] = path
+            if node := self.baseline.resolve(path):
+                found[id(node.get())] = path
+        return {number: shown(path) for number, path in found.items()}
 
     @contextlib.contextmanager
     def with_object(self, name: str, thing: object) -> Iterator[None]:
@@ -213,6 +248,9 @@ class Variables:
             return None
         position_of = self.iterators.quick_position_of if is_quick else self.iterators.position_of
         return position_of(iterator, self.baseline.node_of)
+
+    def _is_quick(self, iterator: Any) -> bool:
+        return self._position_of(iterator, is_quick=True) is not None
 
     def _is_unbounded(self, path: Path, thing: Any) -> bool:
         """Whether no code shortens the container at ``path``. A function that the loop calls gets new variables."""

@@ -1,0 +1,50 @@
+"""Finds out whether the code before an inner loop reads state that a resume can't give back to it.
+
+A resume runs that code again with its first weights and small values. All other state is that of the snapshot, or of
+the setup. If the code may read any of it, only a state from the start of the epoch is right.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+
+import torch
+
+from seamark._auto.loops.rewriting import Site
+from seamark._base.ladder import Obstacle, Rung
+from seamark._state.known_losses import note_obstacle
+from seamark._state.variables import scopes
+from seamark._state.variables.reach import Reach
+from seamark._state.variables.variables import Omitted, Variables
+
+
+def check_top(site: Site, inner: Iterable[Site], variables: Variables, omitted: Omitted) -> bool:
+    """Notes an obstacle and returns False if the running iteration of a loop may have read state that is not kept.
+
+    Args:
+        site: the loop.
+        inner: the training loops inside of it, whose steps don't count.
+        variables: the script's variables.
+        omitted: what the small values from the start of the iteration lack.
+    """
+    steps = [(each.file, each.lines) for each in inner]
+    reach = Reach(lambda file, line: not any(file == own and line in lines for own, lines in steps))
+    for code, present, lines in scopes.code_since(site.file, site.lines):
+        reach.add(code, present, lines)
+    names = [name for number, name in variables.named(omitted).items() if number in reach.read]
+    names += _optimizers_in(reach)
+    if names:
+        cause = f"the value that {min(names)} had at the top of the loop at {site}"
+        note_obstacle(Obstacle(cause, Rung.ANCHOR, is_certain=False))
+    return not names
+
+
+def _optimizers_in(reach: Reach) -> Iterator[str]:
+    """Names the optimizers whose state is read."""
+    # A state_dict() also serves to read the rate, or to save a checkpoint, which a resume does not write again.
+    has_key = any(steps[0] == ("state",) for steps in reach.loose)
+    opened = {id(owner) for owner, name in reach.methods if name == "state_dict" and has_key}
+    for number, thing in reach.read.items():
+        state = vars(thing).get("state") if issubclass(type(thing), torch.optim.Optimizer) else None
+        if state and (id(state) in reach.read or number in opened):
+            yield f"the state of {type(thing).__name__}"

@@ -1,0 +1,228 @@
+"""Finds the objects that a piece of the script's code may read, without running any of it.
+
+Python reports no read of a variable. So this follows each *chain* in the bytecode, such as ``self.buffers["obs"]``,
+through the objects as they are now, and goes on in the functions to which the chains lead. The object at the end of a
+chain is *passed on*. A chain whose start is not known, such as a parameter, is tried on all objects that are passed on.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dis
+import functools
+import inspect
+import itertools
+from collections.abc import Callable, Iterator, Mapping
+from types import CodeType, FunctionType, MemberDescriptorType, MethodType
+from typing import Any, NamedTuple
+
+from torch import nn
+from torch.utils.data import Dataset
+
+from seamark._base.user_code import is_users_class, is_users_function, package_of
+from seamark._state.variables.baseline import MISSING
+from seamark._state.variables.kinds import SCALARS, attributes_of
+from seamark._torch.modules import SUBMODULES
+
+MOST_ITEMS = 16
+"""The number of a container's items that are passed on with it."""
+MOST_STEPS = 50_000
+"""The work after which the search ends."""
+ONLY_WRITING = frozenset({"append", "extend", "clear", "fill", "fill_", "zero_", "close"})
+"""The methods of containers, arrays and generators that tell their caller nothing."""
+IMPLICIT = ("__call__", "forward", "__getitem__", "__next__")
+"""The methods that code may run without naming them."""
+
+Step = str | tuple[Any]
+"""The name of an attribute, or a constant subscript in a tuple."""
+HasLine = Callable[[str, int], bool]
+"""Returns whether a line of a file counts."""
+
+
+class Chain(NamedTuple):
+    """An expression that begins at a variable, or at any other value if ``variable`` is empty."""
+
+    line: int
+    variable: str
+    steps: tuple[Step, ...] = ()
+    is_store: bool = False
+
+
+class Reach:
+    """What some code may read, outside of the lines that ``has_line`` rejects.
+
+    Attributes:
+        read: the objects on its chains, by id.
+        methods: the object and the name of each method that it names.
+        loose: the steps of the chains whose start is not known.
+    """
+
+    def __init__(self, has_line: HasLine) -> None:
+        self._has_line = has_line
+        self.read: dict[int, Any] = {}
+        self.methods: list[tuple[Any, Step]] = []
+        self.loose: set[tuple[Step, ...]] = set()
+        self._passed: set[int] = set()
+        self._entered: set[tuple[int, int]] = set()
+        self._todo: list[tuple[Any, tuple[Step, ...]]] = []
+
+    def add(self, code: CodeType, variables: Mapping[str, Any], lines: range) -> None:
+        """Adds the ``lines`` of a running function, whose local and global variables are in ``variables``."""
+        self._add_code(code, variables, lines, is_users=True)
+        for _ in range(MOST_STEPS):
+            if not self._todo:
+                break
+            self._follow(*self._todo.pop())
+
+    def _add_code(self, code: CodeType, variables: Mapping[str, Any], lines: range | None, *, is_users: bool) -> None:
+        stored: set[tuple[str, tuple[Step, ...]]] = set()
+        for line, variable, steps, is_store in chains_in(code):
+            if (lines is not None and line not in lines) or not self._has_line(code.co_filename, line):
+                continue
+            if is_store:
+                stored.add((variable, steps))
+                continue
+            # What the code has assigned before is not the value that the variable has now.
+            own = next((count for count in range(len(steps) + 1) if (variable, steps[:count]) in stored), None)
+            if own is None and variable in variables:
+                self._todo.append((variables[variable], steps))
+            elif is_users and (rest := steps[own:]) and rest not in self.loose:
+                self.loose.add(rest)
+                self._todo += [(self.read[number], rest) for number in self._passed]
+
+    def _follow(self, thing: Any, steps: tuple[Step, ...]) -> None:
+        if type(thing) in SCALARS:
+            return
+        if not steps:
+            self._pass_on(thing)
+            return
+        found = _member(thing, steps[0])
+        is_own = type(steps[0]) is tuple or steps[0] in attributes_of(thing)
+        function = found.fget if type(found) is property else found
+        is_method = type(function) is FunctionType and not is_own and not issubclass(type(thing), type)
+        if not is_method and steps[0] in ONLY_WRITING:
+            return
+        self.read[id(thing)] = thing
+        if is_method:
+            self.methods.append((thing, steps[0]))
+            self._enter(function, thing)
+        elif found is MISSING or (not is_own and inspect.ismethoddescriptor(found)):
+            self._pass_on(thing)
+        else:
+            self._todo.append((found, steps[1:]))
+
+    def _pass_on(self, thing: Any) -> None:
+        if id(thing) in self._passed:
+            return
+        kind = type(thing)
+        self.read[id(thing)] = thing
+        self._passed.add(id(thing))
+        self._todo += [(thing, steps) for steps in self.loose]
+        if kind is FunctionType:
+            self._enter(thing, MISSING)
+        elif kind is MethodType:
+            self._enter(thing.__func__, thing.__self__)
+        elif kind is functools.partial:
+            self._todo += [(part, ()) for part in (thing.func, thing.args, thing.keywords)]
+        elif issubclass(kind, dict) or kind in (list, tuple):
+            items = dict.values(thing) if issubclass(kind, dict) else thing
+            self._todo += [(item, ()) for item in itertools.islice(items, MOST_ITEMS)]
+        elif is_users_class(kind) and not issubclass(kind, Dataset):
+            # What a data set reads is a part of its loader's position.
+            self._todo += [(thing, (name,)) for name in IMPLICIT]
+
+    def _enter(self, function: Any, owner: Any) -> None:
+        """Adds a function of the script, or a library's method with only the chains that begin at its ``owner``."""
+        if type(function) is not FunctionType or (id(function), id(owner)) in self._entered:
+            return
+        self._entered.add((id(function), id(owner)))
+        self._enter(vars(function).get("__wrapped__"), owner)
+        code = function.__code__
+        is_users = is_users_function(function)
+        variables = _variables_of(function) if is_users else {}
+        # The methods of torch look at everything, as when a scheduler finds its optimizer.
+        if owner is not MISSING and code.co_argcount and package_of(code.co_filename) != "torch":
+            variables[code.co_varnames[0]] = owner
+        if is_users or variables:
+            self._add_code(code, variables, None, is_users=is_users)
+
+
+def _variables_of(function: FunctionType) -> dict[str, Any]:
+    """Returns the global variables and the closure's variables that a function uses."""
+    code = function.__code__
+    names = {chain.variable for chain in chains_in(code)} - {*code.co_varnames, *code.co_cellvars}
+    found = {name: function.__globals__[name] for name in names & function.__globals__.keys()}
+    for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
+        with contextlib.suppress(ValueError):  # the cell is empty
+            found[name] = cell.cell_contents
+    return found
+
+
+def _member(thing: Any, step: Step) -> Any:
+    """Returns an attribute or an item, or ``MISSING``. It runs no code of the script."""
+    kind = type(thing)
+    if isinstance(step, tuple):
+        if issubclass(kind, dict):
+            return dict.get(thing, step[0], MISSING)
+        is_index = kind in (list, tuple) and type(step[0]) is int and -len(thing) <= step[0] < len(thing)
+        return thing[step[0]] if is_index else MISSING
+    found = inspect.getattr_static(thing, step, MISSING)
+    if type(found) is MemberDescriptorType:
+        with contextlib.suppress(AttributeError, TypeError):  # the slot is empty, or ``thing`` is its class
+            return found.__get__(thing)
+    if found is MISSING and issubclass(kind, nn.Module):
+        return attributes_of(thing).get(SUBMODULES, {}).get(step, MISSING)
+    return found.__func__ if type(found) is staticmethod else found
+
+
+# --- the bytecode ----------------------------------------------------------------------------------------------
+
+_SCOPES = ("_FAST", "_DEREF", "_NAME", "_GLOBAL")
+_WITHOUT_EFFECT = ("EXTENDED_ARG", "COPY", "NOP")
+
+
+@functools.cache
+def chains_in(code: CodeType) -> list[Chain]:
+    """Returns the chains of a function and of those inside it, in the order in which they are evaluated."""
+    chains: list[Chain] = []
+    is_open = False
+    for line, word, value in _operations(code):
+        if word in ("load", "store"):
+            chains.append(Chain(line, value, is_store=word == "store"))
+        elif word in ("get", "set"):
+            start = chains.pop() if is_open else Chain(line, "")
+            chains.append(start._replace(steps=(*start.steps, value), is_store=word == "set"))
+        elif word == "code":
+            own = {*value.co_varnames, *value.co_cellvars}
+            inner = (chain for chain in chains_in(value) if not chain.is_store)
+            chains += [chain._replace(variable="") if chain.variable in own else chain for chain in inner]
+        is_open = word in ("load", "get")
+    return [chain for chain in chains if not chain.variable.startswith("__") and (chain.variable or not chain.is_store)]
+
+
+def _operations(code: CodeType) -> Iterator[tuple[int, str, Any]]:
+    """Yields the line, kind and argument of each operation. Like ``liveness``, it matches words in opcode names."""
+    instructions = [each for each in dis.get_instructions(code) if each.opname not in _WITHOUT_EFFECT]
+    is_used = False
+    for instruction, following in itertools.pairwise(instructions):
+        name = instruction.opname
+        value = instruction.argval
+        line = (instruction.positions and instruction.positions.lineno) or 0
+        is_constant = name in ("LOAD_CONST", "LOAD_SMALL_INT")
+        is_subscript = following.opname.endswith("_SUBSCR") or following.argrepr == "[]"
+        if is_used:
+            is_used = False
+        elif is_constant and is_subscript and type(value) in SCALARS:
+            is_used = True
+            yield line, "set" if following.opname == "STORE_SUBSCR" else "get", (value,)
+        elif is_constant and isinstance(value, CodeType):
+            yield line, "code", value
+        elif name in ("LOAD_ATTR", "STORE_ATTR"):
+            yield line, "get" if name == "LOAD_ATTR" else "set", value
+        elif name.startswith(("LOAD", "STORE")) and any(scope in name for scope in _SCOPES) and "CLEAR" not in name:
+            # Python 3.13 and later combine two instructions, as in STORE_FAST_LOAD_FAST.
+            verbs = [word.lower() for word in name.split("_") if word in ("LOAD", "STORE")]
+            variables = value if isinstance(value, tuple) else [value]
+            yield from ((line, verb, variable) for verb, variable in zip(verbs, variables, strict=False))
+        else:
+            yield line, "other", None

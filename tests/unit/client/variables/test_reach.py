@@ -1,0 +1,117 @@
+"""Which objects the code before an inner loop may read."""
+
+import functools
+from types import SimpleNamespace
+
+import pytest
+import torch
+
+from seamark._state.variables.reach import Reach
+
+
+class Trainer:
+    def __init__(self, large):
+        self.large = large
+        self.model = torch.nn.Linear(2, 2)
+
+    def train(self):
+        return self.large.sum()
+
+    def renew(self):
+        self.large = torch.zeros(2)
+        return self.large.sum()
+
+    @property
+    def mean(self):
+        return self.large.mean()
+
+    @torch.no_grad()
+    def evaluate(self):
+        return self.train()
+
+    def __call__(self):
+        return self.large
+
+
+class Slotted:
+    __slots__ = ("empty", "large")
+
+    def __init__(self, large):
+        self.large = large
+
+
+def report(owner):
+    return owner.large.sum()
+
+
+def prepare(owner):
+    owner.model.train()
+
+
+def reads(source: str, has_line=lambda file, line: True) -> bool:
+    large = torch.zeros(2)
+    trainer = Trainer(large)
+    variables = {
+        "large": large,
+        "trainer": trainer,
+        "slotted": Slotted(large),
+        "plain": SimpleNamespace(large=large, model=trainer.model),
+        "table": {"large": large, "rate": 0.1},
+        "callbacks": [trainer],
+        "closure": lambda: large.sum(),
+        "bound": functools.partial(report, trainer),
+        "report": report,
+        "prepare": prepare,
+    }
+    reach = Reach(has_line)
+    reach.add(compile(source, "train.py", "exec"), variables, range(1, 9))
+    return id(large) in reach.read
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        "print(large)",
+        "large[3].item()",
+        "large += 1",
+        "if False or epoch: large.topk(2)",
+        "trainer.large.sum()",
+        "trainer.mean",
+        "trainer.evaluate()",
+        "trainer()",
+        "slotted.large.sum()",
+        "table['large']",
+        "table[key]",
+        "report(plain)",
+        "for each in callbacks: each.train()",
+        "other = plain\nother.large",
+        "sum(large[index] for index in range(2))",
+        "closure()",
+        "bound()",
+    ],
+)
+def test_a_read_is_found(source):
+    assert reads(source)
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        "trainer.model.train()",
+        "prepare(plain)",
+        "table['rate']",
+        "table['large'] = None",
+        "large = make()\nprint(large)",
+        "trainer.renew()",
+        "large.zero_()",
+        "slotted.empty",
+        "[large for large in range(2)]",
+        "\n" * 8 + "print(large)",
+    ],
+)
+def test_other_code_does_not_count(source):
+    assert not reads(source)
+
+
+def test_the_lines_of_a_training_loop_do_not_count_in_a_function_either():
+    assert not reads("report(plain)", lambda file, line: file != __file__)
