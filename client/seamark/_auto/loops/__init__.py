@@ -5,8 +5,10 @@ rewriting       adds calls of ``loop_hooks``, which does not import torch, to th
 packages        finds loops in installed packages, and caches their instrumented code
 original_code   hides the instrumentation from libraries that read bytecode
 tracker         the adapter: follows each running loop as a ``level``, and reports to the lifecycle
-discovery       remembers which loops are worth following
+chaining        makes the iterables that the tracker gives to ``for`` statements
+discovery       remembers which loops are worth following, and ``training_packages`` whose code counts as the script's
 unseen_updates  detects weight updates that bypass the optimizer hook
+stray_updates   follows the updates that belong to no protected loop
 meeting         determines whether all ranks train in the same loop
 start           builds the state from the objects that the script has when a loop starts
 cursor          saves a position in nested loops, and fast-forwards to it, with ``headers``

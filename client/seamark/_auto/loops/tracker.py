@@ -12,9 +12,8 @@ import sys
 import threading
 import time
 import traceback
-import weakref
 from collections import Counter
-from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Generator, Iterable, Mapping
 from types import FrameType
 from typing import Any, NoReturn
 
@@ -25,6 +24,7 @@ from seamark._auto.adapters import found_trainings
 from seamark._auto.adapters.attaching import Unsupported, reason_of
 from seamark._auto.adapters.one_name import rename_in_script
 from seamark._auto.loops import headers, time_stamps, unseen_updates
+from seamark._auto.loops.chaining import Taking, chained
 from seamark._auto.loops.cursor import Cursor, does_not_fit_script, missed_inner_loop
 from seamark._auto.loops.discovery import Discovery
 from seamark._auto.loops.iterators import ScriptIterators
@@ -34,18 +34,19 @@ from seamark._auto.loops.loop_end import save_final_state
 from seamark._auto.loops.meeting import Meeting
 from seamark._auto.loops.rewriting import Site
 from seamark._auto.loops.start import Start
+from seamark._auto.loops.stray_updates import StrayUpdates
+from seamark._auto.loops.training_packages import TrainingPackages
 from seamark._auto.run.script_run import ScriptRun
 from seamark._base.aborts import RunRefused
 from seamark._base.exceptions import RestartAbort
 from seamark._base.job_settings import MAX_OVERHEAD, SAVE_EVERY
-from seamark._base.user_code import TRAINING_PACKAGES, package_of
 from seamark._engine.lifecycle import Lifecycle
 from seamark._engine.save_schedule import FOR_AUTO_RESUME
 from seamark._engine.training_run import TrainingRun, explained
 from seamark._engine.trainings import has_trainings
 from seamark._state.loaders.passes import taking_passes
 from seamark._state.loaders.process_loaders import watch_loaders
-from seamark._state.variables import kinds, scopes
+from seamark._state.variables import scopes
 from seamark._torch import gpu
 from seamark._torch.hooks import BackwardHook
 from seamark._worker.activity.steps import STEPS
@@ -60,8 +61,6 @@ FAST_ITERATIONS, FAST_SECONDS = 1_000, 0.005
 MAX_TRAINING_LOOPS = 32
 MAX_FINISHED_INNER_LOOPS = 16
 """The number of finished inner training loops after which an iteration gets no further snapshots."""
-MAX_UPDATES_OUTSIDE_LOOPS = 3
-"""The number of updates allowed outside a training loop without a warning, as for warm-up or loading a checkpoint."""
 
 _END: Any = object()
 
@@ -104,14 +103,9 @@ class Tracker:
         """For each loop site, the number of executions outside training."""
         self._reached: set[tuple[str, int]] = set()
         self._unprotected_loop: Level | None = None
-        self._has_updated = self._has_voted = self._has_told_of_no_loop = False
-        self._updates_outside_loops = self._updates_alone = 0
-        self._deferred_warning = ""
-        """A warning that waits for the next update. If the missing rank has failed, the restart comes first."""
-        self._backward = unseen_updates.BackwardWatch()
-        self._around_backward = weakref.WeakSet[Level]()
-        """The loops that were running when the ``BackwardWatch`` last checked the weights."""
-        self._trained_packages: set[str] = set()
+        self._has_updated = self._has_voted = False
+        self._strays = StrayUpdates(optimizers)
+        self._packages = TrainingPackages()
 
     def _note_fork(self) -> None:
         self._thread = None
@@ -140,7 +134,7 @@ class Tracker:
             return None
         self._entered.pop().source.evaluate = evaluate
         parts: list[Iterable[Any]] = []
-        return _chained(self._iterate(level, parts, is_resumed=True), parts)
+        return chained(self._iterate(level, parts, is_resumed=True), parts)
 
     def before_header(self) -> Callable[[Any], Iterable[Any]]:
         """Starts the entered loop. Returns the function that makes the statement's iterable of the header's value.
@@ -162,7 +156,7 @@ class Tracker:
             if self._cursor:
                 note_rewrapped(each for each in started_generators_in(iterator) if self._is_older(each, level))
             next(iterations)
-            return _chained(iterations, parts)
+            return chained(iterations, parts)
 
         return after_header
 
@@ -196,7 +190,7 @@ class Tracker:
         self._count_in_parent(level)
         if is_candidate:
             self._run.agree()
-            self._count_packages(level)
+            self._packages.update([*self.levels, level])
             with (
                 # A saved training must not begin again as if there were none.
                 contained(*[Exception] * (level.key in self._run.saved_loops)),
@@ -241,19 +235,7 @@ class Tracker:
         self._discovery.note_training([level.site.name, *(name for name, _ in level.planned)])
         if level.saved and not level.saved.get("has_ended"):
             self._discovery.note_inner_loop(level.site.name, len(level.planned) - 1)
-        self._count_packages(level)
-
-    def _count_packages(self, *new: Level) -> None:
-        """Updates the set of installed packages that are treated as user code.
-
-        A package counts as the script's code while its loop may train, and for good once it has trained.
-        """
-        levels = [*self.levels, *new]
-        self._trained_packages |= {package_of(level.site.file) for level in levels if level.trains}
-        packages = {*self._trained_packages, *(package_of(level.site.file) for level in levels)} - {""}
-        if packages != TRAINING_PACKAGES:
-            TRAINING_PACKAGES.symmetric_difference_update(packages ^ TRAINING_PACKAGES)
-            kinds.sort_again()
+        self._packages.update([*self.levels, level])
 
     def _has_other_adapter(self) -> bool:
         return (
@@ -320,7 +302,7 @@ class Tracker:
         """
         items, began, executions = level.items.iterator(), time.monotonic(), level.executions
         level.counted, item = level.items.taken, dict[int, Any]()
-        for item[0] in _Taking(items):
+        for item[0] in Taking(items):
             level.counted += 1
             if executions:
                 executions.clear()
@@ -330,7 +312,7 @@ class Tracker:
             if level.trains:
                 return False
             if level.counted == FAST_ITERATIONS and time.monotonic() - began < FAST_SECONDS:
-                following.append(_Taking(items))
+                following.append(Taking(items))
                 break
         return True
 
@@ -426,7 +408,7 @@ class Tracker:
             self._discovery.note_no_update(name)
         elif cursor and level is cursor.outermost:
             self._last_run = self._lifecycle.run if self._lifecycle else self._last_run
-            self._backward, self._updates_outside_loops = unseen_updates.BackwardWatch(), 0
+            self._strays.count_anew()
             if self._run.ending.is_kept and self._lifecycle and self._lifecycle.is_stepping:
                 with contained():
                     save_final_state(self._lifecycle.run, cursor, has_updated=self._has_updated)
@@ -439,7 +421,7 @@ class Tracker:
             with contained():
                 cursor.pass_ended_loop(level.saved)
         if self._cursor is None:
-            self._count_packages()
+            self._packages.update(self.levels)
         level.close()
 
     def _after_inner_loop(self, cursor: Cursor, level: Level, parent: Level) -> None:
@@ -479,14 +461,10 @@ class Tracker:
         if self._unprotected_loop or self._has_other_adapter():
             if not self._run.trainings:
                 self._run.leave_unprotected()
-            if found_trainings.has_found_trainer() and not self._deferred_warning and not self._cursor:
+            if found_trainings.has_found_trainer() and not self._strays.deferred_warning and not self._cursor:
                 UPDATES.forget(self.on_optimizer_step)
                 self._backward_hook.remove()
-            # With a closure, the step's collectives come after this hook.
-            self._updates_alone += bool(self._deferred_warning)
-            if (reason := self._deferred_warning) and self._updates_alone > has_closure:
-                self._deferred_warning = ""
-                found_trainings.leave_alone(reason, is_trainer=False)
+            self._strays.note_unprotected(has_closure=has_closure)
             return
         if gpu.is_capturing():
             unseen_updates.tell_of_capture()
@@ -507,7 +485,7 @@ class Tracker:
         """Finds and counts the steps of a loop without an optimizer of torch, or warns that they are not protected."""
         if self._cursor:
             self._backward_hook.is_enabled = self._cursor.by_hand is not None
-        elif self._unprotected_loop or self._has_other_adapter() or self._backward.changes > MAX_UPDATES_OUTSIDE_LOOPS:
+        elif self._unprotected_loop or self._has_other_adapter() or not self._strays.watches_backward:
             self._backward_hook.is_enabled = False
         if not self._backward_hook.is_enabled or gpu.is_capturing():
             return
@@ -518,15 +496,8 @@ class Tracker:
                 if self._lifecycle:
                     self._lifecycle.update_begins()
             return
-        if (weights := self._backward.changed_weights(outputs, has_optimizer=bool(self._optimizers))) is None:
-            return
-        # The innermost loop around both passes makes the steps. Any loop inside of it only accumulates gradients.
-        around = [level for level in self.levels if level in self._around_backward]
-        self._around_backward = weakref.WeakSet(self.levels if is_in_script else ())
-        if weights and around and not self._optimizers:
-            self._note_update(unseen_updates.HandUpdates(around[-1].site.name, weights), around)
-        elif self._backward.changes > MAX_UPDATES_OUTSIDE_LOOPS:
-            self._tell_that_no_loop_is_found()
+        if found := self._strays.find_by_hand(outputs, self.levels, is_in_script=is_in_script):
+            self._note_update(*found)
 
     def _note_update(self, optimizer: Any, levels: list[Level]) -> None:
         self._calm = None
@@ -549,7 +520,7 @@ class Tracker:
                 level.items.count(max(level.counted, level.items.taken))
                 level.trains, level.has_inner = True, level.has_inner or inner is not None
             self._discovery.note_training(level.site.name for level in own)
-            self._count_packages()
+            self._packages.update(self.levels)
         if self._discovery.cold and (not self._lifecycle or self._lifecycle.run.has_snapshot or own[-1].has_inner):
             own[-1].to_warm |= self._cold_sites_around()
 
@@ -557,9 +528,7 @@ class Tracker:
         owner = next((level for level in levels if level.start and level.start.has_weights_of(optimizer)), None)
         if owner is None:
             self._discovery.note_training(self._cold_sites_around())
-            self._updates_outside_loops += 1
-            if self._updates_outside_loops > MAX_UPDATES_OUTSIDE_LOOPS:
-                self._tell_that_no_loop_is_found()
+            self._strays.note_outside_loops()
             return
         try:
             if len(self._run.trainings) >= MAX_TRAINING_LOOPS:
@@ -574,11 +543,6 @@ class Tracker:
             self._unprotected_loop = owner
             found_trainings.leave_alone(reason_of(error), is_trainer=False)
 
-    def _tell_that_no_loop_is_found(self) -> None:
-        if not self._has_told_of_no_loop and not self._deferred_warning:
-            self._has_told_of_no_loop = True
-            found_trainings.tell_of_updates(*unseen_updates.place_of_update(has_optimizer=bool(self._optimizers)))
-
     def _cold_sites_around(self) -> set[str]:
         """Returns the names of the cold loop sites that the script is currently inside."""
         stack = traceback.walk_stack(sys._getframe())
@@ -590,7 +554,7 @@ class Tracker:
         """Starts protecting a loop without a saved state. Returns None if it has to run unprotected."""
         # A script may train a probe on rank 0 alone, in which case Seamark must not run collectives.
         if self._meeting and not self._meeting.attend():
-            self._deferred_warning = f"not all ranks train in the loop at {cursor.outermost.site}"
+            self._strays.deferred_warning = f"not all ranks train in the loop at {cursor.outermost.site}"
             self._give_up("")
             return None
         if (earlier := self._run.saved_loops) and earlier[-1] not in self._reached:
@@ -685,25 +649,3 @@ class Tracker:
 def _refuse(error: RestartAbort) -> NoReturn:
     with explained():
         raise error
-
-
-class _Taking:
-    """Wraps an iterator so that a ``for`` statement does not call its ``__iter__`` a second time."""
-
-    def __init__(self, iterator: Iterator[Any]) -> None:
-        self._iterator = iterator
-
-    def __iter__(self) -> Iterator[Any]:
-        return self._iterator
-
-
-def _chained(iterations: Iterator[Any], parts: list[Iterable[Any]]) -> Iterable[Any]:
-    """Returns an iterator over ``iterations``, and then over what that adds to the empty list ``parts``."""
-    parts.append(iterations)
-    # The list lets go of the generator when the statement lets go of this chain, as at a break.
-    return itertools.chain.from_iterable(_taken_from(parts))
-
-
-def _taken_from(parts: list[Iterable[Any]]) -> Iterator[Iterable[Any]]:
-    while parts:
-        yield parts.pop(0)
