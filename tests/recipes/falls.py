@@ -34,6 +34,9 @@ def obstacles_of(recipe: Recipe) -> list[str]:
     is_kept = recipe["source"].endswith("generator") or recipe["iterator"] == "kept"
     if recipe["prefetch"] != "no" and is_kept:
         found.append(_ITERATORS)
+    if recipe["evaluation"] == "start" and recipe["evaluation_data"] == "kept":
+        # The top of an epoch takes batches from a generator that outlives the epochs.
+        found.append(_ITERATORS)
     if recipe["data_state"] in ("relabelled", "resampled") and _has_lasting_workers(recipe):
         # Such workers have a copy of the dataset from before its latest change.
         found.append(r"loader|worker")

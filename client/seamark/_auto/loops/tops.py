@@ -34,7 +34,7 @@ def check_top(site: Site, inner: Iterable[Site], variables: Variables, omitted: 
     names = [name for number, name in variables.named(omitted).items() if number in reach.read]
     names += _optimizers_in(reach)
     if names:
-        cause = f"the value that {min(names)} had at the top of the loop at {site}"
+        cause = f"{min(names)} as it was at the top of the loop at {site}"
         note_obstacle(Obstacle(cause, Rung.ANCHOR, is_certain=False))
     return not names
 

@@ -184,9 +184,9 @@ class Variables:
         return writer.result()
 
     def named(self, omitted: Omitted) -> dict[int, str]:
-        """Returns the names of the objects that now stand for the ``omitted`` values, by id."""
+        """Returns a noun phrase for each ``omitted`` value, by the id of the object that now stands for it."""
         scopes = self.baseline.variables(also_unused=True)
-        found = dict(omitted.iterators)
+        found = {}
         for path in omitted.large:
             if len(path) == 3:
                 found[id(scopes.get(path[0], {}).get(path[-1]))] = path
@@ -194,7 +194,10 @@ class Variables:
                 found[id(kinds.contents(node.get(), path[-2]).get(path[-1]))] = path
             if node := self.baseline.resolve(path):
                 found[id(node.get())] = path
-        return {number: shown(path) for number, path in found.items()}
+        names = {number: f"the value of {shown(path)}" for number, path in found.items()}
+        for number, path in omitted.iterators.items():
+            names[number] = f"the position of the iterator {shown(path)}"
+        return names
 
     @contextlib.contextmanager
     def with_object(self, name: str, thing: object) -> Iterator[None]:
