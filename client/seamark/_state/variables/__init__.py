@@ -10,7 +10,8 @@ beyond the limits of the baseline's walk. ``reach`` finds the objects that a pie
 
 ``writer`` serializes the changes and documents their format, and ``packing`` puts long containers into arrays.
 ``reader`` applies them, using ``unpacking``, ``functions`` for closures, ``nodes`` for references, and ``first_use``
-for objects that can't be restored whole. ``losses`` judges what it could not restore.
+for objects that can't be restored whole. ``classes`` limits the objects that it may create, and ``arrays`` restores
+tensors, arrays and generators. ``losses`` judges what it could not restore.
 
 ``clocks`` keeps timers running, ``leave_out`` drops the variables that the user excludes, ``constants`` finds those
 that an edit may have changed, ``growth`` finds memory leaks, ``equal_functions`` finds functions that the loop has only

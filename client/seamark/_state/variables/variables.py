@@ -508,10 +508,9 @@ class Variables:
 
     def _note_obstacles(self, writer: VariableWriter) -> None:
         """Reports the script's data that a snapshot lacks."""
-        for path, what in writer.unsaved_data.items():
-            if is_scripts_own(self.baseline, path):
-                # Only a restore can be certain: a later snapshot may be complete, or the code may make the data again.
-                note_obstacle(Obstacle(f"{what} in {shown(path)}", Rung.REPLAY, is_certain=False))
+        for path, what in writer.obstacles.items():
+            # Only a restore can be certain: a later snapshot may be complete, or the code may make the data again.
+            note_obstacle(Obstacle(f"{what} in {shown(path)}", Rung.REPLAY, is_certain=False))
         # One that lies among the items of a long container is saved with these.
         for optimizer in self.missed_optimizers:
             if not writer.has_written(optimizer):
