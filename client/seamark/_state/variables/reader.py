@@ -12,13 +12,9 @@ creates it again. Trainable weights are restored in any case.
 
 from __future__ import annotations
 
-import array
 import contextlib
-import dataclasses
 import enum
 import functools
-import random
-import sys
 import weakref
 from collections import OrderedDict, defaultdict, deque
 from collections.abc import Callable, Container, Iterator, Mapping
@@ -30,31 +26,21 @@ import torch
 from numpy.lib.format import descr_to_dtype
 from torch import nn
 
-from seamark._base.user_code import is_users_class
 from seamark._state.in_place import can_take
-from seamark._state.random_numbers import set_state
 from seamark._state.state_dicts import from_builtin
-from seamark._state.variables import first_use, functions, input_files, kinds, tables
+from seamark._state.variables import arrays, first_use, functions, input_files, kinds, tables
 from seamark._state.variables.baseline import MISSING, Baseline, Contents, Path, shown
+from seamark._state.variables.classes import AllowedClasses
 from seamark._state.variables.kinds import ATOMS, ITEMS, SCALARS, SEQUENCE, Kind, class_name
 from seamark._state.variables.losses import Loss, Missing
 from seamark._state.variables.nodes import column_in, has_weights, reachable
 from seamark._state.variables.unpacking import ItemUnpacker, Presents, nothing
 from seamark._state.variables.watches import LongWatch
 from seamark._state.variables.writer import FACTORIES
-from seamark._torch import gpu
 from seamark._torch.data_loader import PRIVATE_ITERATOR
 from seamark._torch.hooks import enable_step_hooks, mark_as_scheduled
 from seamark._torch.modules import STRUCTURE
-from seamark._torch.tensors import has_memory, is_sharded, local
-
-BIT_GENERATORS: dict[str, Any] = {kind.__name__: kind for kind in np.random.BitGenerator.__subclasses__()}
-GENERATORS: dict[str, Callable[[Any, int], Any]] = {
-    "random": lambda _, __: random.Random(0),
-    "torch._C": lambda _, place: torch.Generator(gpu.device_at(place)),
-    "numpy.random.mtrand": lambda _, __: np.random.RandomState(0),
-    "numpy.random._generator": lambda state, _: np.random.Generator(BIT_GENERATORS[state["bit_generator"]](0)),
-}
+from seamark._torch.tensors import has_memory
 
 
 class VariableReader:
@@ -83,8 +69,7 @@ class VariableReader:
         for path in {node[1] for node in saved.get("nodes", ()) if node[0] == "setup"}:
             with contextlib.suppress(Missing):
                 self._filled.update(map(id, self.first_items(path, 0)))
-        self._helpers: set[type] = set()
-        """Classes whose instances are recreated only if all of their attributes can be restored."""
+        self._classes = AllowedClasses(baseline)
         self._iterators: dict[int, Any] = {}
         self._incomplete: dict[int, tuple[type, list[str]]] = {}
         """By node number, the class of each new object that lacks attributes, and their names."""
@@ -467,7 +452,7 @@ class VariableReader:
             names = () if is_there else parts.get(kinds.ATTRIBUTES, ((),))[0]
             if lacking := [name for name in names if name not in kinds.attributes_of(thing)]:
                 self._incomplete[number] = kind, lacking
-                if kind in self._helpers:
+                if kind in self._classes.helpers:
                     raise Missing(Loss.OPAQUE)
         except Missing:
             del self._made[number]
@@ -509,36 +494,7 @@ class VariableReader:
 
     def class_named(self, module: str, name: str) -> type:
         """Returns a class whose instances a saved state may create."""
-        if (module, name) == class_name(CellType()):
-            return CellType
-        kind = kinds.find_loaded(module, name)
-        if kind is None:
-            known = (thing if isinstance(thing, type) else type(thing) for _, thing in self._baseline.things(object))
-            kind = next((each for each in known if (each.__module__, each.__qualname__) == (module, name)), None)
-        if not isinstance(kind, type):
-            # A function that the loop has made, such as a key for sorting, is seldom needed again.
-            raise Missing(Loss.NONE if name.endswith("<lambda>") or module == "builtins" else Loss.OPAQUE)
-        is_data = issubclass(kind, kinds.CONTAINERS + kinds.NAMESPACES) or dataclasses.is_dataclass(kind)
-        is_data |= module.startswith("torch.distributions.")
-        if not (is_data or is_users_class(kind) or issubclass(kind, kinds.TRAINING_CLASSES) or self._has_one(kind)):
-            if not self._is_helper(kind):
-                raise Missing(Loss.NONE if kind in kinds.LEADING_ON else Loss.OPAQUE)
-            self._helpers.add(kind)
-        return kind
-
-    def _is_helper(self, kind: type) -> bool:
-        """Whether ``kind`` is a plain library class from the same module as a baseline object.
-
-        An example is the writer that a logger creates lazily.
-        """
-        is_plain = kinds.container_kinds(kind) == (kinds.ATTRIBUTES,) and not hasattr(kind, "__del__")
-        alike = (thing for _, thing in self._baseline.things(object) if type(thing).__module__ == kind.__module__)
-        is_of_library = is_plain and kind.__module__.partition(".")[0] not in sys.stdlib_module_names
-        return is_of_library and any(kinds.kind_of(thing) is Kind.OPEN for thing in alike)
-
-    def _has_one(self, kind: type) -> bool:
-        found = (thing for _, thing in self._baseline.things(kind) if type(thing) is kind)
-        return kind not in kinds.LEADING_ON and any(kinds.kind_of(thing) is Kind.OPEN for thing in found)
+        return self._classes.named(module, name)
 
     def empty(self, kind: type, detail: Any) -> Any:
         """Creates an empty instance of ``kind`` without running any of the class's own code."""
@@ -566,26 +522,12 @@ class VariableReader:
         if word == "tensor":
             return self._tensor(present, *details, in_place=in_place)
         if word == "generator":
-            name, state, place = details
-            if present is MISSING or class_name(present) != tuple(name):
-                present = _kept(GENERATORS[name[0]](state, place) if name[0] in GENERATORS else MISSING)
-            set_state(present, state)
-            return present
+            return arrays.restored_generator(present, *details)
         if word == "objects":
             return self._array_of_objects(present if in_place else MISSING, *details)
         number, kind, dtype, shape = details
         values = self._saved["tensors"][number].cpu().numpy().view(descr_to_dtype(dtype)).reshape(shape)
-        if kind == "bytearray" or len(kind) == 1:
-            made: Any = bytearray(values) if kind == "bytearray" else array.array(kind, values.tobytes())
-            if type(present) is not type(made):
-                return made
-            present[:] = made
-            return present
-        if not isinstance(present, np.ndarray) or (present.shape, present.dtype) != (values.shape, values.dtype):
-            return values.copy()
-        if in_place and present.flags.writeable:
-            present[...] = values
-        return present if in_place or np.array_equal(present, values) else values.copy()
+        return arrays.restored_array(present, values, kind, in_place=in_place)
 
     def _array_of_objects(self, present: Any, shape: tuple[int, ...], column: Any) -> Any:
         is_there = isinstance(present, np.ndarray) and (present.shape, present.dtype.kind) == (tuple(shape), "O")
@@ -598,27 +540,11 @@ class VariableReader:
 
     def _tensor(self, present: Any, *details: Any, in_place: bool) -> Any:
         number, kind, place, is_trained, gradient, strides, sharded_as = details
-        values, is_tensor = self._saved["tensors"][number], isinstance(present, torch.Tensor)
-        if is_tensor and not has_memory(present):
+        values = self._saved["tensors"][number]
+        if isinstance(present, torch.Tensor) and not has_memory(present):
             return present
-        is_weight = is_tensor and (isinstance(present, nn.Parameter) or (present.is_leaf and present.requires_grad))
-        if can_take(present, values) and (in_place or is_weight):
-            local(present).copy_(values)
-        elif (
-            in_place
-            and is_tensor
-            and not is_sharded(present)
-            and present.is_floating_point() == values.is_floating_point()
-        ):
-            # The script has resized it.
-            present.data = values.to(present.device, copy=True)
-        elif not (can_take(present, values) and torch.equal(local(present), values.to(local(present).device))):
-            made = torch.empty(values.shape, dtype=values.dtype, device=gpu.device_at(place))
-            if strides:
-                # The layout decides the order in which kernels add, and so the last bits.
-                order = sorted(range(made.dim()), key=lambda dimension: -strides[dimension])
-                made = made.permute(order).contiguous().permute([order.index(at) for at in range(made.dim())])
-            made.copy_(values)
+        if not arrays.put_into(present, values, in_place=in_place):
+            made = arrays.new_tensor(values, place, strides)
             if sharded_as is not None:
                 like = self._old(sharded_as) if sharded_as else _kept(present)
                 made = from_builtin(made, like) if can_take(like, made) else _kept(MISSING)
