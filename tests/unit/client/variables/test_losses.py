@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import builtins
+import collections
 import concurrent.futures
 import hashlib
 import io
@@ -15,6 +16,8 @@ import pytest
 import torch
 from torch import nn
 
+from seamark._base import user_code
+from seamark._base.ladder import Rung
 from seamark._state.known_losses import known_losses, known_obstacles
 from seamark._worker.errors.suspects import SUSPECTS
 from support.variables import fresh_process, through_a_fault
@@ -55,6 +58,11 @@ class Engine:
     __module__ = "numpy"
 
 
+class Game:
+    __module__ = "numpy"
+    step = reset = None
+
+
 class Samples(torch.utils.data.Dataset):
     pass
 
@@ -70,7 +78,12 @@ def match() -> re.Match:
 def make() -> types.SimpleNamespace:
     engine, samples = Engine(), Samples()
     engine.seen, engine.function, samples.cache = [], torch.relu, {}
-    own = {"items": [], "slots": [0], "last": None, "function": torch.relu, "sparse": torch.eye(2).to_sparse()}
+    engine.cache, engine.digest = {}, hashlib.sha1()
+    samples.images, samples.recent = [None], collections.deque(maxlen=2)
+    game = Game()
+    game.shapes = []
+    own = {"game": game}
+    own |= {"items": [], "slots": [0], "last": None, "function": torch.relu, "sparse": torch.eye(2).to_sparse()}
     return types.SimpleNamespace(engine=engine, samples=samples, log=io.StringIO(), digest=hashlib.sha1(), **own)
 
 
@@ -87,10 +100,17 @@ KNOWN = {
 }
 NAMED = {
     "the last batch": ("last", lambda root: setattr(root, "last", {"image": image(), "label": 1})),
-    "a list of a library": ("engine.seen", lambda root: root.engine.seen.append(match())),
+    "a cache of a library": ("engine.cache", lambda root: root.engine.cache.update({(0,): match()})),
+    "a library's last output": ("engine.seen", lambda root: setattr(root.engine, "seen", [{"image": image()}])),
+    "a list of a simulator": ("game.shapes", lambda root: root.game.shapes.append(image())),
+    "the places of a data set's cache": ("samples.images", lambda root: root.samples.images.__setitem__(0, image())),
     "a library's cached function": ("engine.function", lambda root: setattr(root.engine, "function", torch.fft.fft)),
     "the cache of a data set": ("samples.cache", lambda root: root.samples.cache.update({(0,): image()})),
     "a number beside a task": ("items", lambda root: root.items.append((1, concurrent.futures.Future()))),
+}
+HISTORIES = {
+    "the Match in root.engine.seen": lambda root: root.engine.seen.append(match()),
+    "the Image in root.samples.recent": lambda root: root.samples.recent.append(image()),
 }
 OF_PROCESS = {
     "tasks": lambda root: root.items.append(concurrent.futures.Future()),
@@ -110,6 +130,26 @@ def test_what_may_be_harmless_is_only_named(case: str) -> None:
     name, change = NAMED[case]
     through_a_fault(make, change)
     assert (SUSPECTS.lost, known_losses(), known_obstacles()) == ((f"root.{name}",), (), ())
+
+
+@pytest.mark.parametrize("cause", HISTORIES)
+def test_what_a_library_or_a_data_set_collects_chooses_a_replay_but_stops_nothing(cause: str) -> None:
+    through_a_fault(make, HISTORIES[cause])
+    assert (known_obstacles(), known_losses()) == (((cause, Rung.REPLAY, False),), ())
+
+
+@pytest.mark.parametrize("trains", [False, True])
+def test_what_the_package_that_trains_changes_in_place_chooses_a_replay(monkeypatch, trains: bool) -> None:
+    def change(root) -> None:
+        root.engine.cache.update({(0,): match()})
+        root.engine.digest.update(b"a")
+        root.engine.seen = [{"image": image()}]
+        root.engine.function = torch.fft.fft
+
+    monkeypatch.setattr(user_code, "TRAINING_PACKAGES", {"numpy"} if trains else set())
+    through_a_fault(make, change)
+    places = {obstacle.cause.rpartition(" ")[2] for obstacle in known_obstacles()}
+    assert (places, known_losses()) == ({"root.engine.cache", "root.engine.digest"} if trains else set(), ())
 
 
 @pytest.mark.parametrize("case", OF_PROCESS)
