@@ -18,7 +18,7 @@ import struct
 import time
 import weakref
 import zlib
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Literal, NamedTuple
 
 from seamark._auto.files.aside import BLOCK, EVENTS, Aside, fill_from
@@ -114,6 +114,17 @@ class Tails:
             with contextlib.suppress(OSError):
                 self._tables.append((os.open(f"{self._record.places[0]}/{TAILS}", os.O_RDWR | os.O_CREAT, 0o666), 0))
         return [(table, start + file % SLOTS * SLOT.size) for table, start in self._tables]
+
+
+def without_tails_of(paths: Iterable[str], exported: list[str]) -> list[str]:
+    """Returns a result of `Tails.export` without the tails of these portable paths."""
+    files = set(map(checksum, paths))
+    kept = []
+    for text in exported:
+        with contextlib.suppress(ValueError, struct.error):
+            if Tail(*SLOT.unpack(bytes.fromhex(text))).file not in files:
+                kept.append(text)
+    return kept
 
 
 class Logs:

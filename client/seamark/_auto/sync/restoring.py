@@ -46,7 +46,6 @@ class Restorer:
     Attributes:
         newest: the shelf's last list, which knows further versions of the run's files.
         is_outdated: whether ``outputs`` is older than the state, so that this host may have the better version.
-        has_found_files: whether any listed file was on this host already.
     """
 
     shelf: Shelf
@@ -57,7 +56,6 @@ class Restorer:
     outputs: OutputList
     newest: OutputList
     is_outdated: bool
-    has_found_files: bool = False
     _bytes: int = 0
     _printed_at: float = field(default_factory=time.monotonic)
 
@@ -91,11 +89,9 @@ class Restorer:
                 # The job has merged this journal into its database, or has removed the file.
                 continue
             if version is FileVersion.LATER or (is_at_home and version not in (FileVersion.SAME, FileVersion.MISSING)):
-                self.has_found_files = True
                 self._hold(path, entry)
                 self.held.unsent += [path] if entry.is_own else []
             elif version is FileVersion.SAME:
-                self.has_found_files |= entry.kind == "file"
                 self._hold(path, entry, is_same=True)
             else:
                 wanted[path] = entry, version

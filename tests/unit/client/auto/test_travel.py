@@ -128,6 +128,17 @@ def test_a_machine_knows_its_own_log_by_a_list_without_a_checkpoint(machine, tol
     assert tails.get(log).covers(1, 2)
 
 
+@pytest.mark.parametrize("has_own_table", [False, True])
+def test_a_new_machine_knows_which_rows_of_a_restored_table_are_the_runs(machine, has_own_table):
+    first = machine("a")
+    first.drop("all.csv", b"0")
+    Tails(first.record).before_write(str(first.append("all.csv", b"12")), 1, 2)
+    first.checkpoint(1)
+    if has_own_table:
+        machine("b").drop("all.csv", b"789")
+    assert machine("b").resume(1).tails == ([] if has_own_table else Tails(first.record).export())
+
+
 def test_a_state_without_its_list_is_named_and_leaves_the_newer_files_of_its_machine(machine, told):
     first = machine("a")
     first.write("best.pt", b"1")
