@@ -33,7 +33,7 @@ from torch.utils.data import DataLoader
 from seamark._base.user_code import is_users_function
 from seamark._state.state_dicts import unprepared
 from seamark._state.stateful import as_value
-from seamark._state.variables import first_use, kinds, leave_out
+from seamark._state.variables import first_use, functions, kinds, leave_out
 from seamark._state.variables.baseline import LONG, Path
 from seamark._state.variables.growth import GROWTH, is_never_shortened
 from seamark._torch.hooks import never_compiled
@@ -285,12 +285,12 @@ def _is_of_scripts_class(value: object) -> bool:
 
 
 def _is_plain_data(value: object) -> bool:
-    """Whether a value has only containers, tensors and immutable values, such as dates and members of enums."""
+    """Whether a value has only containers, tensors, functions with a name, and immutable values such as dates."""
     waiting = [value]
     seen = set()
     while waiting:
         thing = waiting.pop()
-        if type(thing) in SCALARS or id(thing) in seen:
+        if type(thing) in SCALARS or id(thing) in seen or _has_name(thing):
             continue
         seen.add(id(thing))
         if issubclass(type(thing), kinds.CONTAINERS) and kinds.kind_of(thing) is kinds.Kind.OPEN:
@@ -301,6 +301,12 @@ def _is_plain_data(value: object) -> bool:
         elif issubclass(type(thing), nn.Parameter) or kinds.kind_of(thing) not in (kinds.Kind.ATOM, kinds.Kind.DATA):
             return False
     return True
+
+
+def _has_name(thing: Any) -> bool:
+    """Whether ``thing`` is a function that a new process finds by its name, unlike a framework's hook."""
+    is_global = is_users_function(thing) and "<" not in thing.__code__.co_qualname
+    return is_global or bool(functions.mathematical_name(thing))
 
 
 class _Reading(NamedTuple):

@@ -57,7 +57,15 @@ def test_a_replay_buffer_is_saved_as_a_variable(count, make):
 
 @pytest.mark.parametrize(
     "value",
-    [timedelta(3), HTTPStatus.OK, frozenset({1, 2}), Experience(1, 0.5), {"share": [Fraction(1, 3)]}],
+    [
+        timedelta(3),
+        HTTPStatus.OK,
+        frozenset({1, 2}),
+        Experience(1, 0.5),
+        {"share": [Fraction(1, 3)]},
+        torch.cos,
+        trainer_with,
+    ],
     ids=lambda value: type(value).__name__,
 )
 def test_plain_data_is_saved_in_the_object_of_a_library(value):
