@@ -6,6 +6,7 @@ import fnmatch
 import functools
 import os
 import sys
+import traceback
 from collections.abc import Callable, Iterator
 from types import CodeType, FunctionType
 
@@ -77,6 +78,13 @@ def is_users_module(module: object, counts: Callable[[str], bool] = is_training_
 def is_users_class(kind: type, counts: Callable[[str], bool] = is_training_file) -> bool:
     """Whether a class is defined by the script, or by the package that trains."""
     return is_users_module(sys.modules.get(str(kind.__module__)), counts)
+
+
+def calling_packages() -> dict[str, str]:
+    """Returns the installed files on this thread's stack, without torch and the frameworks, by their import paths."""
+    paths = (frame.f_code.co_filename for frame, _ in traceback.walk_stack(sys._getframe()))
+    others = ("", "seamark", "seamarkd", "torch", *FRAMEWORKS)
+    return {path.rpartition("-packages/")[2]: path for path in paths if package_of(path) not in others}
 
 
 def _is_ignored(path: str) -> bool:

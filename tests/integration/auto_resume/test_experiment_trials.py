@@ -215,3 +215,27 @@ def test_a_training_without_snapshots_is_not_restarted_into_its_outputs(
     assert trial(home, script, variables=variables) == (0 if steps == 12 else ABORTED), read(home)
     assert ("the job is not restarted" in read(home)) == (steps < 12)
     assert read(home, "steps.log").split() == [*map(str, range(steps))]
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "words"),
+    [("seed(3)", "seed(44)", r"the seed \(3 before, 44 now\)"), ("scale * model", "2 * model", r"trainer\.py")],
+    ids=["seed", "loss"],
+)
+def test_a_new_version_of_the_package_that_trains_is_an_edit(trial, home, script, old, new, words):
+    package = script.parent / "site-packages"
+    package.mkdir()
+    script.rename(package / "trainer.py")
+    script.write_text(f"import runpy, sys\nsys.path.append({str(package)!r})\nrunpy.run_module('trainer')\n")
+    stop(trial, home, script)
+    edit(package / "trainer.py", old, new)
+    assert trial(home, script) == ABORTED, read(home)
+    assert re.search(words, read(home))
+
+
+def test_an_optimizer_that_begins_with_a_state_is_judged_too(trial, home, script):
+    edit(script, "SGD", "Adagrad")
+    stop(trial, home, script)
+    edit(script, "parameters(), 0.1", "parameters(), 0.2")
+    assert trial(home, script) == ABORTED, read(home)
+    assert "lr (0.1 before, 0.2 now)" in read(home)

@@ -55,7 +55,7 @@ def describe(
         with contextlib.suppress(AttributeError, TypeError):
             _data_sets[name] = loader.dataset
     # A checkpoint or an earlier training has made these, and need not do so bit for bit again.
-    if script.outputs.own_checkpoints or any(optimizer.state for optimizer in optimizers):
+    if script.outputs.own_checkpoints or any(map(_has_trained, optimizers)):
         return built
     layers = (layer for model in models for layer in model.modules() if type(layer).__module__.startswith("torch.nn."))
     built["the settings of the layers"] = f"#{names.checksum([layer.extra_repr() for layer in layers])}"
@@ -68,6 +68,11 @@ def describe(
         built[SEED] = str(torch.initial_seed())
         built[DRAWS] = f"#{zlib.crc32(bytes(torch.get_rng_state().tolist()))}"
     return built | dict(settings)
+
+
+def _has_trained(optimizer: torch.optim.Optimizer) -> bool:
+    """Whether an optimizer has made an update. Some, such as Adagrad, have a state from their creation on."""
+    return any(not isinstance(state, dict) or state.get("step", 1) != 0 for state in optimizer.state.values())
 
 
 class Experiment:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import codecs
+import contextlib
+import io
 import itertools
 import os
 import re
@@ -39,7 +41,8 @@ class RunFingerprint(msgspec.Struct):
 
     Attributes:
         built: by name, settings as text, and checksums, which begin with "#".
-        sources: checksums of the arguments, and of the source and configuration files that the set-up has read.
+        sources: checksums of the arguments, of the source and configuration files that the set-up has read, and of the
+            installed files that have called the training.
         variables: short checksums of the environment variables that these files, or installed training loops, name.
         mentions: the results of `mention_of` for the words in these files that may name a checkpoint.
         inputs: samples of the data files.
@@ -118,11 +121,20 @@ class Sources:
     def add(self, name: str, content: bytes) -> None:
         """Records a file's checksum as soon as it is read, because the user may later edit it for the next job."""
         if name not in self.checksums and len(self.checksums) < MOST_SOURCES:
-            self.checksums[name] = zlib.crc32(content.removeprefix(codecs.BOM_UTF8).replace(b"\r\n", b"\n"))
+            self._add_checksum(name, content)
             self._texts.append(content)
-            self.add_variables(content)
             words = filter(NAMES_CHECKPOINT.search, dict.fromkeys(WORD.findall(content)))
             self.mentions.update(itertools.islice(map(zlib.crc32, words), MOST_MENTIONS - len(self.mentions)))
+
+    def add_installed(self, name: str, path: str) -> None:
+        """Records a file of an installed package that starts a training. Its words say nothing about this run."""
+        if name not in self.checksums:
+            with contextlib.suppress(OSError), io.FileIO(path) as file:
+                self._add_checksum(name, file.readall())
+
+    def _add_checksum(self, name: str, content: bytes) -> None:
+        self.checksums[name] = zlib.crc32(content.removeprefix(codecs.BOM_UTF8).replace(b"\r\n", b"\n"))
+        self.add_variables(content)
 
     def add_variables(self, content: bytes) -> None:
         """Records the environment variables that a file names."""

@@ -57,6 +57,7 @@ from seamark._base.environment import (
 from seamark._base.exceptions import ABORT_EXIT_CODE, RestartAbort
 from seamark._base.job_settings import ACCEPT_DIFFERENCE, COPY_OUTPUTS
 from seamark._base.shown_paths import shown_path
+from seamark._base.user_code import calling_packages
 from seamark._migrations.run import look_for_former_name
 from seamark._objects.locations import any_store
 from seamark._objects.store import StoreError, abort_after
@@ -447,6 +448,8 @@ class ScriptRun:
     def begin_training(self, *, is_custom_loop: bool = False) -> None:
         """Switches from setup to training. Call it before a loop's first update, or before it looks for its state."""
         self.is_in_custom_loop = is_custom_loop
+        for name, path in calling_packages().items():
+            self.sources.add_installed(name, path)
         self.note(UPDATED)
         self._report(RunEvent.LOOP_BEGUN)
         self.outputs.enter_stage()
