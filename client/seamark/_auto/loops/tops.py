@@ -14,7 +14,7 @@ from seamark._auto.loops.rewriting import Site
 from seamark._base.ladder import Obstacle, Rung
 from seamark._state.known_losses import note_obstacle
 from seamark._state.variables import scopes
-from seamark._state.variables.reach import Reach
+from seamark._state.variables.reach import Readings
 from seamark._state.variables.variables import Omitted, Variables
 
 
@@ -28,7 +28,7 @@ def check_top(site: Site, inner: Iterable[Site], variables: Variables, omitted: 
         omitted: what the small values from the start of the iteration lack.
     """
     steps = [(each.file, each.lines) for each in inner]
-    reach = Reach(lambda file, line: not any(file == own and line in lines for own, lines in steps))
+    reach = Readings(lambda file, line: not any(file == own and line in lines for own, lines in steps))
     for code, present, lines in scopes.code_since(site.file, site.lines):
         reach.add(code, present, lines)
     names = [name for number, name in variables.named(omitted).items() if number in reach.read]
@@ -39,7 +39,7 @@ def check_top(site: Site, inner: Iterable[Site], variables: Variables, omitted: 
     return not names
 
 
-def _optimizers_in(reach: Reach) -> Iterator[str]:
+def _optimizers_in(reach: Readings) -> Iterator[str]:
     """Names the optimizers whose state is read."""
     # A state_dict() also serves to read the rate, or to save a checkpoint, which a resume does not write again.
     has_key = any(steps[0] == ("state",) for steps in reach.loose)

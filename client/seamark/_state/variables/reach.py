@@ -48,7 +48,7 @@ class Chain(NamedTuple):
     is_store: bool = False
 
 
-class Reach:
+class Readings:
     """What some code may read, outside of the lines that ``has_line`` rejects.
 
     Attributes:

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from seamark._state.variables.reach import Reach
+from seamark._state.variables.reach import Readings
 
 
 class Trainer:
@@ -63,7 +63,7 @@ def reads(source: str, has_line=lambda file, line: True) -> bool:
         "report": report,
         "prepare": prepare,
     }
-    reach = Reach(has_line)
+    reach = Readings(has_line)
     reach.add(compile(source, "train.py", "exec"), variables, range(1, 9))
     return id(large) in reach.read
 
