@@ -249,6 +249,7 @@ def test_each_verdict_is_printed_once_and_in_the_line_of_its_resume_if_it_comes_
     terminal = Terminal()
     for event in events.split():
         terminal.happen(event)
+    assert terminal.verdicts.has_shown_difference == ("other" in events)
     assert terminal.lines == lines
 
 

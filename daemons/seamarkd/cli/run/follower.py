@@ -363,14 +363,15 @@ class Follower:
                 self._verdicts.hold(recoveries.lines(answer.incidents), time.monotonic())
         self._show_recoveries(status)
 
-    def _repeat_differences(self, status: JobStatus) -> None:
-        """Repeats the run's first difference."""
+    def _show_differences(self, status: JobStatus) -> None:
+        """Prints the run's first difference, unless this command has done so."""
         if status.checks is None:
             return
         step = status.checks.continues_from
         inherited = inherited_difference(self.earlier_jobs(), step) if step else ""
         # The result of a job that was stopped for its difference says the same.
-        own = "" if status.end_code in ENDS_AGAIN else difference_of(status)
+        is_said = self._verdicts.has_shown_difference or status.end_code in ENDS_AGAIN
+        own = "" if is_said else difference_of(status)
         for difference in filter(None, (inherited, own)):
             self._print(styled((f"warning: {difference}", "yellow")))
 
@@ -459,7 +460,7 @@ class Follower:
         total = sum(dataset.total for dataset in status.datasets)
         if self._continue_hint and 0 < done < total:
             self._print(f"{done} of {total} shards are done: {self._continue_hint} continues with the others")
-        self._repeat_differences(status)
+        self._show_differences(status)
         if status.incidents:
             what = "restart" if restarts_of(status) else "failure"
             self._print(f"the cause and the cost of each {what}: {seamark_command('why', status.job)}")

@@ -219,6 +219,7 @@ class Verdicts:
     """Adds each verdict to the line of its resume, or gives it a line of its own if they are too far apart."""
 
     def __init__(self) -> None:
+        self.has_shown_difference = False
         self._seen: int | None = None
         self._checks: list[tuple[ResumeCheck, float]] = []
         self._held: list[tuple[Resumed, float]] = []
@@ -259,6 +260,7 @@ class Verdicts:
                 self._checks.remove((check, until))
                 line = verdict_line(check.verdict)
                 is_warning = check.verdict.outcome == DIFFERS
+                self.has_shown_difference |= is_warning
                 lines.append((check.incident, styled((line, "yellow")) if is_warning else of_job(status, line)))
         return [line for _, line in sorted(lines, key=lambda each: each[0])]
 
