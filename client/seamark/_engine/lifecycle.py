@@ -59,10 +59,12 @@ class LoopRecord(ScriptSide):
         parent: the directory and step of the checkpoint from which the loop starts if it has no state of its own; an
             empty string and 0 if there is none. It is None if the record does not support ``--resume-from``.
         step_of_files: the step of the outputs that a new host has got in place of a lost host's.
+        sees_edits: whether `edits_since` can find any.
     """
 
     parent: tuple[str, int] | None = None
     step_of_files: int | None = None
+    sees_edits = False
 
     def __init__(self, directory: str) -> None:
         self.directory = directory
@@ -195,7 +197,9 @@ class Lifecycle:
             record.accept(run, state, built or {}, has_state=found is not None)
             saved = metadata(found.state if found and isinstance(found.state, dict) else {})
             self._latest = self._begin_error_reports(saved, is_restored=found is not None)
-            resume_check = ResumeChecker(run, state, saved if found else None, is_last_saved=record.is_last_saved)
+            resume_check = ResumeChecker(
+                run, state, saved if found else None, is_last_saved=record.is_last_saved, sees_edits=record.sees_edits
+            )
             if drill := prepare_drill(run, state, saved):
                 duties = [*duties, drill.before_step]
             self._duties = Duties(run, state, resume_check, duties, is_optional=self._on_give_up is not None)

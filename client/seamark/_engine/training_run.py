@@ -14,6 +14,7 @@ from typing import Any, NoReturn
 
 from seamark._base.exceptions import RestartAbort
 from seamark._base.job_settings import (
+    ACCEPT_DIFFERENCE,
     PROBE_AT_SIGTERM,
     SAVE_TIMEOUT,
 )
@@ -21,10 +22,11 @@ from seamark._engine.fall_back.descent import Descent, ScriptSide
 from seamark._engine.final_state import write_apart
 from seamark._engine.resumable_run import KEPT, Found, ResumableRun, has_got_sigterm
 from seamark._engine.resumable_run import explained as explained
+from seamark._engine.resume_check.earlier_state import step_before_edit
 from seamark._engine.resume_check.probe import SigtermProbe, seconds_for_probe
 from seamark._engine.save_schedule import EverySteps, SaveSchedule, patience
 from seamark._state.loop_state import LoopState
-from seamark._state.schema import PackedState
+from seamark._state.schema import PackedState, metadata
 from seamark._state.tracked_state import TrackedState
 from seamark._storage.disk.disk_storage import write_postponed
 from seamark._storage.disk.formats import Format, choose_format
@@ -33,7 +35,7 @@ from seamark._storage.last_save_outputs import order_outputs
 from seamark._storage.memory.budget import Concession
 from seamark._storage.memory.retention import Vote
 from seamark._torch.background import EXIT_PATIENCE, Background
-from seamark._torch.group import on_all_ranks, own_rank, world_size
+from seamark._torch.group import of_rank, on_all_ranks, own_rank, world_size
 from seamark._worker.activity.steps import STEPS
 from seamark._worker.calls.call import Call
 from seamark._worker.calls.running_calls import watched
@@ -78,6 +80,9 @@ class TrainingRun(ResumableRun):
         return self._descent
 
     def _choose_state(self, newest: Found | None, state: LoopState, loaded_step: int) -> Found | None:
+        if newest and (earlier := self._go_back_for_edit(newest, state, loaded_step)):
+            newest = earlier
+            self._newest_step = earlier.step
         is_asked_for = self._disk is not None and self._disk.has_gone_back and self._disk.wanted_step is not None
         # A framework's checkpoint that is newer takes the place of the state.
         usable = newest if newest and newest.step >= loaded_step else None
@@ -85,6 +90,20 @@ class TrainingRun(ResumableRun):
             self.training, self.snapshots, self.script, usable, is_asked_for=is_asked_for, loaded_step=loaded_step
         )
         return self._descent.choose(newest, state.packed)
+
+    def _go_back_for_edit(self, newest: Found, state: LoopState, oldest: int) -> Found | None:
+        """Returns an earlier state, if an earlier job's ``newest`` one leaves too little to judge an edit by."""
+        if not (self._disk and self._directory and newest.source == "disk"):
+            return None
+        step = None
+        saved = metadata(newest.state) if isinstance(newest.state, dict) else None
+        is_judged = saved and self.may_go_back and not ACCEPT_DIFFERENCE.read()
+        if own_rank() == 0 and saved and is_judged and self.script.edits_since(saved.get("taken_at", 0.0)):
+            step = step_before_edit(self._directory, newest.step, saved)
+        step = of_rank(0, step)
+        if step is None or step < oldest:
+            return None
+        return self._disk.read_earlier(state.packed, range(step, step + 1))
 
     def _count_restart(self, failures: tuple[Any, ...], source: str) -> None:
         if not self.descent.follows_fall:

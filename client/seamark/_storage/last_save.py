@@ -31,7 +31,7 @@ from seamark._storage.last_save_outputs import send_outputs
 from seamark._storage.memory.description import Description, decode, is_complete
 from seamark._storage.memory.retention import Version
 from seamark._storage.save_order import ACCESS, HANDED_OVER, LOOK_EVERY, PROMISED, UPLOADER, SaveOrder
-from seamark._storage.traces import COPY, OWN, traces_in, write_traces
+from seamark._storage.traces import COPY, OWN, DamagedTrace, RankTrace, last_whole_step, traces_in, write_traces
 from seamark._worker.connection.notices import print_line, report_last_save, report_save
 from seamark._worker.host.host_memory import SAVE_ORDER, SNAPSHOT, Area, HostMemory, host_memory
 
@@ -39,6 +39,8 @@ PATIENCE = 5.0
 """Seconds without write progress from other hosts after which this host stops waiting for them."""
 RANKS_STOP_WITHIN, LONGEST_WAIT = 2.0, 5.0
 """Seconds that the writer waits for the ranks' final snapshot: after their latest step, and in all."""
+LARGEST_EARLIER = 512 << 20
+"""The bytes on one host up to which the snapshot before the saved one is written too, if an edit would need it."""
 
 
 class LastSave:
@@ -84,6 +86,33 @@ class LastSave:
                     report_save(self._reported, version.step, f"can't write to {self._directory}: {error}")
                 return
 
+    def save_earlier(self) -> None:
+        """Also writes the snapshot before the saved one, if only that is followed by a whole recorded step.
+
+        A job resumes from it only after an edit, so nothing is reported.
+        """
+        if version := self._earlier_version():
+            try:
+                self._place.check_owner()
+                for area, found in self._slots().items():
+                    if found.version == version and found.share is not None:
+                        self._place.write(replace(found, size=found.share), memoryview(area.map(found.share or 1)))
+            except OSError:
+                self._place.discard(version)
+
+    def _earlier_version(self) -> Version | None:
+        try:
+            traces = [RankTrace.decode(data) for data in traces_in(self._memory, OWN).values()]
+        except DamagedTrace:
+            return None
+        whole = max((last_whole_step(trace.records) for trace in traces), default=-1)
+        slots = self._slots().values()
+        if whole >= self._saved or all(found.version.step != self._saved for found in slots):
+            return None
+        version = max((found.version for found in slots if found.version.step <= whole), default=None)
+        size = sum(found.share or 0 for found in slots if found.version == version)
+        return version if size <= LARGEST_EARLIER else None
+
     @property
     def saved_step(self) -> int:
         """The newest step that is known to be complete in the directory."""
@@ -112,9 +141,10 @@ class LastSave:
             if newer:
                 raise
             return
-        if not newer and self._order.on_disk:
+        if not newer and self._order.on_disk and self._slots():
             # The ranks have saved a later step themselves, perhaps while this one was written.
-            self._place.remove_until(self._order.on_disk - 1)
+            earlier = self._earlier_version()
+            self._place.remove_until((earlier.step if earlier else self._order.on_disk) - 1)
         self._save_newest(newer, ranks_have_ended=ranks_have_ended)
         if ranks_have_ended and self._saved:
             copies = traces_in(self._memory, COPY) if self._has_written_copies else {}
@@ -181,16 +211,18 @@ class LastSave:
 
 def save_all(memory: HostMemory, *, ranks_have_ended: bool, prints: bool = False) -> bool:
     """Writes an emergency checkpoint for each run of the job, latest first. Returns True if there was no error."""
-    has_no_error, saved = True, list[tuple[HostMemory, int]]()
+    has_no_error, saved = True, list[tuple[HostMemory, LastSave]]()
     for training in reversed(memory.groups_with(SAVE_ORDER)):
         if order := SaveOrder.read(training):
             save = LastSave(training, order)
             has_no_error &= save.run(ranks_have_ended=ranks_have_ended)
             if prints and order.finished:
                 print_line(save.outcome())
-            saved += [(training, save.saved_step)] * bool(save.saved_step and not save.error)
+            saved += [(training, save)] * bool(save.saved_step and not save.error)
     if saved and ranks_have_ended:
-        send_outputs(memory, *saved[0])
+        training, save = saved[0]
+        send_outputs(memory, training, save.saved_step)
+        save.save_earlier()
     return has_no_error
 
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 import os
 import zlib
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
 
 import msgspec
 
@@ -27,6 +27,8 @@ MOST_COMPARED = 32
 
 WEIGHTS, OPTIMIZER_STATE = "weights", "optimizer state"
 """The digests of a step that begins with a snapshot or a restore."""
+BEFORE_STEP, AFTER_STEP = "before the step: ", "after the step: "
+"""The prefixes of the digests that such a step gets when it ends, under ``--auto-resume``. A model's name follows."""
 GRADIENTS = "gradients of optimizer "
 """The prefix of the digests that an optimizer's first update after a snapshot has. Its number is appended."""
 OPTIMIZER, STEPS_ON_GPU = "optimizer", "step counts on a GPU"
@@ -80,6 +82,11 @@ class StepRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
         """Whether the step itself was observed, and not only batches."""
         return bool(self.digests or self.rates or self.losses)
 
+    @property
+    def is_whole(self) -> bool:
+        """Whether the record shows what the step has done to the weights."""
+        return any(name.startswith(AFTER_STEP) for name in self.digests)
+
 
 class RankTrace(msgspec.Struct, frozen=True):
     """The records of one rank.
@@ -120,6 +127,11 @@ class RankTrace(msgspec.Struct, frozen=True):
     def has_step_from(self, step: int) -> bool:
         """Returns whether a run that resumes from ``step`` repeats a recorded step."""
         return any(record.step >= step for record in self.records)
+
+
+def last_whole_step(records: Iterable[StepRecord]) -> int:
+    """Returns the latest step whose record `StepRecord.is_whole`; -1 if there is none."""
+    return max((record.step for record in records if record.is_whole), default=-1)
 
 
 def worth_keeping(records: Mapping[int, StepRecord], starts: Collection[int]) -> dict[int, StepRecord]:

@@ -26,8 +26,8 @@ def test_a_trainer_gets_its_own_checkpoint_if_the_state_is_cut_off(trial, tmp_pa
     (script := tmp_path / "train.py").write_text(TRAINER)
     out = tmp_path / "run"
     assert [trial(out, script, kill_at=13), trial(out, script, ends_job=True)] == [KILLED, 0], read(out)
-    (largest, *_) = sorted(out.rglob("snapshot_*/rank-0*"), key=lambda path: -path.stat().st_size)
-    largest.write_bytes(largest.read_bytes()[:100])
+    for file in out.rglob("snapshot_*/rank-0*"):
+        file.write_bytes(file.read_bytes()[:100])
     (out / "moments").unlink()
     assert [trial(out, script), trial(out, script)] == [1, 0], read(out)
     assert "can then load its own out/checkpoint-4" in read(out)

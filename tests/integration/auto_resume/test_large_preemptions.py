@@ -43,13 +43,17 @@ def resume(home: Path, plain: str) -> str:
 
 
 @pytest.mark.parametrize(("setting", "emergency", "ordinary"), [("0", 1, 0), ("1", 0, 1)])
-def test_sigterm_loses_no_step_and_leaves_one_checkpoint(tmp_path, plain, setting, emergency, ordinary):
+def test_sigterm_loses_no_step_and_writes_its_state_once(tmp_path, plain, setting, emergency, ordinary):
     with job(tmp_path, "first", f"SEAMARK_PLAIN_CHECKPOINTS={setting}") as run:
         wait_for("step 100", (tmp_path / "reached").exists, 200)
         run.process.terminate()
         assert run.finish(100) == 143
         assert "no finished step is lost" in run.text()
-    assert (len(saved(tmp_path, "snapshot_*")), len(saved(tmp_path, "**/step_*.pt"))) == (emergency, ordinary)
+    step = int(re.search(r"the newest saved state is step (\d+)", run.text())[1])
+    snapshots = saved(tmp_path, f"snapshot_{step:08d}_*")
+    assert (len(snapshots), len(saved(tmp_path, "**/step_*.pt"))) == (emergency, ordinary)
+    # The further one is the snapshot before it, for a job with an edit.
+    assert len(saved(tmp_path, "snapshot_*")) == emergency + 1
     assert "identical" in resume(tmp_path, plain)
 
 

@@ -6,6 +6,7 @@ import contextlib
 import math
 import os
 import time
+import weakref
 from collections.abc import Iterable, Mapping
 
 from seamark._auto.adapters import user_changes
@@ -64,6 +65,8 @@ class RecordedTraining(TrainerRecord):
         since: when the script has entered the loop, if that was earlier.
         trainer: the framework's object, if a trainer runs the loop.
     """
+
+    sees_edits = True
 
     def __init__(
         self,
@@ -171,7 +174,8 @@ class RecordedTraining(TrainerRecord):
             raise OtherExperiment.because(f"{finding}: {some(differences, ', ')}", self.options_to_change)
         if has_state and run.continues_earlier_run and self.is_last_saved and not self._is_of_parent:
             user_changes.check_own_checkpoints(script, self.directory, run.step, stage_of_loop(self._event.number))
-        self._compare_step_size = run.descent.compare_step_size
+        # This record outlives the loop, and the descent refers to the snapshots.
+        self._descent = weakref.proxy(run.descent)
         if own_rank() == 0 and self.is_last_saved:
             script.record_parent()
             user_changes.name_skipped_steps(script, run.step)
@@ -283,7 +287,7 @@ class RecordedTraining(TrainerRecord):
             rename_in_script(self._script.inherited, [self._trainer], kept=self._paths_of_setup)
         else:
             user_changes.name_kept_constants(state)
-            self._compare_step_size(state.step_meter)
+            self._descent.compare_step_size(state.step_meter)
         if before:
             user_changes.name_other_steps(state, saved, step, before, now, is_edited=self.is_edited)
 

@@ -31,6 +31,7 @@ class Circumstances(NamedTuple):
         has_engine: whether the process has loaded an inference engine, which samples with an RNG of its own.
         was_deterministic: as ``RankTrace.is_deterministic``.
         presumes_determinism: whether to judge as if the kernels were known to repeat each bit, also on a GPU.
+        is_edited: whether the user has changed the script or its variables since the first pass.
     """
 
     simulators: tuple[str, ...] = ()
@@ -40,6 +41,7 @@ class Circumstances(NamedTuple):
     has_engine: bool = False
     was_deterministic: bool = False
     presumes_determinism: bool = False
+    is_edited: bool = False
 
 
 def first_chance(first: Records, again: Records, resumed_from: int, known: Circumstances) -> Chance:

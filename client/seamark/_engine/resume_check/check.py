@@ -30,7 +30,7 @@ from seamark._state.loaders.traced_batches import listen_to_batches
 from seamark._state.schema import Metadata
 from seamark._state.tracked_state import TrackedState
 from seamark._storage.memory.retention import Vote
-from seamark._storage.traces import MOST_COMPARED, PATIENCE, StepRecord, worth_keeping
+from seamark._storage.traces import MOST_COMPARED, PATIENCE, StepRecord, last_whole_step, worth_keeping
 from seamark._torch.background import Background
 from seamark._torch.group import decide, gather, own_rank, world_size
 from seamark._worker.activity.steps import STEPS, timed
@@ -56,9 +56,13 @@ class ResumeChecker:
     Args:
         saved: the metadata of the restored state; None if no state of Seamark's is restored.
         is_last_saved: False for a loop that the script only passes on its way to the interrupted one.
+        sees_edits: whether a later job finds out that the script was edited.
     """
 
-    def __init__(self, run: TrainingRun, state: TrackedState, saved: Metadata | None, *, is_last_saved: bool) -> None:
+    def __init__(
+        self, run: TrainingRun, state: TrackedState, saved: Metadata | None, *, is_last_saved: bool, sees_edits: bool
+    ) -> None:
+        self._sees_edits = sees_edits
         self._run, self._snapshots, self._is_last_saved = run, run.snapshots, is_last_saved
         self._descent = run.descent
         self._rank, self._ranks, self._resumed_from = own_rank(), world_size(), run.step
@@ -111,7 +115,8 @@ class ResumeChecker:
             repeated = sorted(step for step in self._first if run.step <= step <= last)[:MOST_COMPARED]
             self._expected = repeated if any(self._first[step].is_of_step for step in repeated) else []
             was_deterministic = trace.is_deterministic and not run.descent.is_noisy
-            self._known = circumstances_of(self._state, was_deterministic=was_deterministic)
+            known = circumstances_of(self._state, was_deterministic=was_deterministic)
+            self._known = known._replace(is_edited=bool(run.descent.edits))
             SUSPECTS.is_other_machine = is_other_machine(trace.records)
             SUSPECTS.possible = tuple(dict.fromkeys((*trace.suspects, *SUSPECTS.possible)))
         if self._expected:
@@ -206,7 +211,10 @@ class ResumeChecker:
                     self._trace.note_checkpoint(self._run.saved_step)
             self._collect()
             if is_due:
-                self._recorder.begin(step, has_snapshot=step == self._run.latest_snapshot)
+                has_snapshot = step == self._run.latest_snapshot
+                self._recorder.begin(step, has_snapshot=has_snapshot)
+                if has_snapshot and self._sees_edits and not self._run.probe:
+                    self._recorder.watch_effect()
         upcoming = self._next_recorded(step + 1)
         # A step's batch is fetched before the step begins.
         STEPS.is_traced = is_due or upcoming == step + 1 or STEPS.is_observed
@@ -227,12 +235,18 @@ class ResumeChecker:
 
     def before_update(self) -> None:
         """Reports an update that torch's optimizer hook may not see."""
+        # An update by hand is reported ahead of its backward pass, whose loss ends the probe.
+        if self._run.probe and not any(self._state.state.optimizers()):
+            return
         self._recorder.before_update()
         if self._run.probe:
             self._end_probe()
 
     def after_step(self) -> None:
         """Ends the recording of a step."""
+        with contained():
+            self._recorder.after_step()
+            self._collect()
         self._recorder.end()
         if self._run.probe:
             self._end_probe()
@@ -302,7 +316,8 @@ class ResumeChecker:
         self._trace.note_anchors(self._snapshots.anchors.steps)
         if len(self._records) > 2 * MOST_COMPARED and not self._is_pending:
             starts = {*(kept.step for kept in self._snapshots.memory.kept.versions()), *self._trace.checkpoints}
-            self._records = worth_keeping(self._records, {*starts, *self._trace.anchors})
+            starts.add(last_whole_step(self._records.values()))
+            self._records = worth_keeping(self._records, {*starts, *self._trace.anchors} - {-1})
         self._trace.update(self._trusted())
         self._is_unsent = True
 

@@ -25,6 +25,7 @@ from seamark._worker.connection.notices import some
 
 KNOWN_LOSS = "Seamark has lost a part of its state"
 UNSEEN_STATE = "The script may keep state in compiled code, another process or a file"
+_SHARED = (Subject.GRADIENTS, Subject.UPDATE)
 
 Pair = tuple[StepRecord, StepRecord]
 """The first and the second record of a step."""
@@ -92,6 +93,9 @@ def verdict_of(
     possible = tuple(dict.fromkeys(name for each in findings.values() for name in each.possible if name not in lost))
     rank, proofs = first_proofs(findings) or (min(checked or findings), [])
     differs_at = proofs[0].step if proofs else -1
+    # An update shows only in the next loss, or in a whole record.
+    has_whole_step = any(before.is_whole and now.is_whole for each in checked.values() for before, now in each.pairs)
+    has_update = has_whole_step or bool(compared - {resumed_from})
     if proofs:
         outcome = DIFFERS
         where = f", on rank {rank}" if ranks > 1 else ""
@@ -101,13 +105,14 @@ def verdict_of(
         steps = "1 repeated step" if len(compared) == 1 else f"{len(compared)} repeated steps"
         where = f" on {len(checked)} of {ranks} ranks" if len(checked) < ranks else ""
         text = f"checked {steps}{where}: {agreement}"
-        # A step is recorded before its update, which shows only in the next loss.
-        if compared == {resumed_from} and outcome in (IDENTICAL, CLOSE):
+        if compared and not has_update and outcome in (IDENTICAL, CLOSE):
             text += ", up to its update"
     else:
         outcome = NOT_CHECKED
         text = f"not checked, because {findings[rank].why_not}"
     text = ". ".join([text, *_remarks(outcome, lost, possible, simulators), *_causes(proofs, lost, possible, edits)])
+    if edits and not (proofs or has_update):
+        text += f". No update was compared after the change of {some(edits, ', ')}"
     before, again = (tuple(filter(None, (loss_of(pair[side]) for pair in findings[rank].pairs))) for side in range(2))
     count = len(compared)
     return ResumeVerdict(resumed_from, outcome, text, source, count, differs_at, rank, lost, possible, before, again)
@@ -129,8 +134,8 @@ def first_proofs(findings: Mapping[int, Finding]) -> tuple[int, list[Difference]
     ]
     if not proofs:
         return None
-    # One rank's gradients reach all others, so anything else points better to the cause.
-    rank, first = min(proofs, key=lambda entry: (entry[1].step, entry[1].subject is Subject.GRADIENTS, entry[0]))
+    # One rank's gradients reach all ranks' updates, so anything else points better to the cause.
+    rank, first = min(proofs, key=lambda entry: (entry[1].step, entry[1].subject in _SHARED, entry[0]))
     return rank, [each for own, each in proofs if (own, each.step) == (rank, first.step)]
 
 

@@ -10,7 +10,9 @@ from seamark._engine.resume_check.chances import Circumstances, follows_clock, o
 from seamark._engine.resume_check.evidence import Difference, Proof, Subject
 from seamark._engine.resume_check.losses import LossJudge, both, is_other
 from seamark._storage.traces import (
+    AFTER_STEP,
     BATCH,
+    BEFORE_STEP,
     DATA,
     MACHINE,
     OPTIMIZER,
@@ -37,6 +39,7 @@ class StepJudge:
             presumes_determinism=known.presumes_determinism,
         )
         self._is_unseeded = bool(known.unseeded)
+        self._is_edited = known.is_edited
         self._begun: set[str] = set()
         """The loaders that have begun a pass since the snapshot. The script may have made these from its weights."""
         self._has_other_draws = False
@@ -60,7 +63,7 @@ class StepJudge:
         ]
         of_losses = self._losses.differences(before, now)
         # A step's batches include those after its update.
-        return [*of_losses, *of_begin, *self._of_loaders(before, now)]
+        return [*of_losses, *of_begin, *self._of_loaders(before, now), *self._of_effect(before, now)]
 
     def _of_computed(self) -> Proof:
         """Returns what a value proves that the script may compute from its weights."""
@@ -82,6 +85,15 @@ class StepJudge:
         has_other_counts = is_other(OPTIMIZER, before, now) or is_other(STEPS_ON_GPU, before, now)
         if has_other_counts or (is_first and is_other(OPTIMIZER_STATE, before, now)):
             yield Difference(now.step, OTHER_OPTIMIZER, Subject.STATE, self._of_schedule(now.step))
+
+    def _of_effect(self, before: StepRecord, now: StepRecord) -> Iterator[Difference]:
+        # The same code may copy weights at a time, as for an evaluation.
+        names = (name for name in now.digests if name.startswith(AFTER_STEP) and self._is_edited)
+        for name in (name.removeprefix(AFTER_STEP) for name in names):
+            if is_other(AFTER_STEP + name, before, now) and not is_other(BEFORE_STEP + name, before, now):
+                proof = Proof.IF_DETERMINISTIC if self._losses.is_deterministic else Proof.NEVER
+                yield Difference(now.step, f"another update of {name}", Subject.UPDATE, proof)
+                return
 
     def _of_rates(self, before: StepRecord, now: StepRecord) -> Iterator[Difference]:
         for number, (old, new) in enumerate(zip(before.rates, now.rates, strict=False)):

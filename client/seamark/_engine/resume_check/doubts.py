@@ -15,13 +15,13 @@ from seamark._engine.resume_check.comparison import Finding, first_proofs, verdi
 from seamark._engine.resume_check.evidence import Subject
 from seamark._engine.resume_check.losses import is_other
 from seamark._protocol.messages import DIFFERS, ResumeVerdict
-from seamark._storage.traces import GRADIENTS, MACHINE, StepRecord
+from seamark._storage.traces import AFTER_STEP, GRADIENTS, MACHINE, StepRecord
 
 OF_NOISY_NORM = 0.02
 """The relative change in the norm of gradients that noise rarely causes."""
 
 Bits = tuple[tuple[str, int], ...]
-"""Digests of the losses and gradients that a resume has computed, by their names."""
+"""Digests of the losses, gradients and updates that a resume has computed, by their names."""
 
 
 class Doubt(NamedTuple):
@@ -29,7 +29,8 @@ class Doubt(NamedTuple):
 
     Attributes:
         difference: the verdict in that case, if it is ``differs``.
-        is_rarely_noise: whether that difference is one of a loss, or a clear one of the gradients' norm.
+        is_rarely_noise: whether that difference is one of a loss or of an update on a CPU, or a clear one of the
+            gradients' norm.
         bits: empty if other kernels than those of the first pass may have computed them.
     """
 
@@ -46,15 +47,17 @@ def doubt_of(
     if any(is_other(MACHINE, before, now) for before, now in pairs):
         return Doubt()
     # Two processes on a GPU may choose the same kernels as each other, but not as the first one. An edit is likelier.
-    if any(now.on_gpu for _, now in pairs) and not edits:
+    on_gpu = any(now.on_gpu for _, now in pairs)
+    if on_gpu and not edits:
         return Doubt()
     bits: dict[str, int] = {}
     for _, now in pairs:
-        for name, value in _values_of(now):
+        for name, value in _values_of(now, (GRADIENTS, AFTER_STEP) if edits else (GRADIENTS,)):
             bits[name] = zlib.crc32(repr(value).encode(), bits.get(name, 0))
     verdict = verdict_of(findings, ranks, resumed_from, source, edits)
     _, proofs = first_proofs(findings) or (0, [])
-    is_rarely_noise = any(each.subject is Subject.LOSS for each in proofs) or any(
+    telling = (Subject.LOSS,) if on_gpu else (Subject.LOSS, Subject.UPDATE)
+    is_rarely_noise = any(each.subject in telling for each in proofs) or any(
         _has_other_norm(before, now) for before, now in pairs if now.step == verdict.differs_at
     )
     return Doubt(verdict if verdict.outcome == DIFFERS else None, is_rarely_noise, tuple(bits.items()))
@@ -65,9 +68,9 @@ def _has_other_norm(before: StepRecord, now: StepRecord) -> bool:
     return bool(old) and not math.isclose(old, now.gradient_norm, rel_tol=OF_NOISY_NORM)
 
 
-def _values_of(record: StepRecord) -> Iterator[tuple[str, float]]:
+def _values_of(record: StepRecord, prefixes: tuple[str, ...]) -> Iterator[tuple[str, float]]:
     for number, loss in enumerate(record.losses):
         yield f"{record.step} loss {number}", loss
     for name, digest in record.digests.items():
-        if name.startswith(GRADIENTS):
+        if name.startswith(prefixes):
             yield f"{record.step} {name}", digest

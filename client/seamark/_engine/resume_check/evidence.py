@@ -29,6 +29,8 @@ class Subject(enum.Enum):
 
     LOSS = enum.auto()
     GRADIENTS = enum.auto()
+    UPDATE = enum.auto()
+    """What a step has made of the same weights, or of their copies."""
     DRAW = enum.auto()
     """An RNG state, or the contents of a batch."""
     STATE = enum.auto()

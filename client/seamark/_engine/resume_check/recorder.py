@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from seamark._engine.resume_check.batch_window import BatchWindow
 from seamark._engine.resume_check.circumstances import machine_digests
 from seamark._engine.resume_check.samples import Sample, sample_gradients, sample_state, to_host
+from seamark._engine.resume_check.step_effect import StepEffect
 from seamark._state.loaders.batch_digest import TracedBatch
 from seamark._state.random_numbers import get_random_numbers
 from seamark._state.tracked_state import TrackedState
@@ -71,6 +72,7 @@ class Recorder:
         self._has_snapshot = self._is_observed = self._has_updated = False
         self._without_gradients: dict[int, int] = {}
         """The numbers of the optimizers whose first gradients since the latest snapshot are missing, by their id."""
+        self._effect: StepEffect | None = None
         self.window: BatchWindow | None = None
 
     def begin(self, step: int, *, has_snapshot: bool) -> None:
@@ -87,8 +89,21 @@ class Recorder:
         self._hook = BackwardHook(lambda outputs: (found := method()) and found(outputs), only_losses=True)
         UPDATES.call_before_write(self.before_update)
 
+    def watch_effect(self) -> None:
+        """Has `after_step` record what the step does to the weights. Call it right after `begin`."""
+        self._effect = StepEffect(self._state)
+
+    def after_step(self) -> None:
+        """Notes that the step is complete."""
+        if self._effect and self._is_observed and self._can_observe():
+            observation = _Observation(self._step)
+            observation.changes.append(partial(_with_digests, self._effect.samples()))
+            observation.events = self._effect.events
+            self._observations.append(observation)
+
     def end(self) -> None:
         """Removes the hooks."""
+        self._effect = None
         if hook := self._hook:
             self._hook = None
             hook.remove()

@@ -77,10 +77,14 @@ def chosen_weights(optimizer: Any) -> list[torch.Tensor]:
     """Returns the weights that stand for an optimizer. Frozen ones are left out, because each start computes them."""
     state = getattr(optimizer, "state", {})
     weights = [weight for group in optimizer.param_groups for weight in group["params"]]
-    trained = [weight for weight in weights if weight.requires_grad or state.get(weight)]
-    if len(trained) <= MOST_WEIGHTS:
-        return trained
-    return [trained[number * (len(trained) - 1) // (MOST_WEIGHTS - 1)] for number in range(MOST_WEIGHTS)]
+    return evenly_spaced([weight for weight in weights if weight.requires_grad or state.get(weight)])
+
+
+def evenly_spaced[T](items: list[T]) -> list[T]:
+    """Returns at most `MOST_WEIGHTS` of the items, with the first and the last one."""
+    if len(items) <= MOST_WEIGHTS:
+        return items
+    return [items[number * (len(items) - 1) // (MOST_WEIGHTS - 1)] for number in range(MOST_WEIGHTS)]
 
 
 def sample_state(optimizers: Iterable[Any], events: list[Any]) -> tuple[Sample, Sample]:

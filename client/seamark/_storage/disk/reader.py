@@ -269,9 +269,9 @@ class StateReader:
         return state if origin in (None, _origin(state)) else None
 
 
-def newest_step(directory: StateDirectory) -> int | None:
+def newest_step(directory: StateDirectory, until: int = sys.maxsize) -> int | None:
     """Returns the latest step with a complete checkpoint, as far as this rank can tell without reading tensors."""
-    steps = sorted(directory.all_steps(), reverse=True)
+    steps = sorted((step for step in directory.all_steps() if step <= until), reverse=True)
     proven = directory.complete_steps()
     return next(
         (at for at in steps if at in proven or snapshot_of_step(directory, at) or parts_of_step(directory, at)), None

@@ -339,6 +339,8 @@ class SnapshotIndex(SnapshotFinder):
         kept = self._restorable.kept_after_fault(version)
         if self._rank == self._neighbours[0]:
             for slot in self._slots:
-                if slot.version and slot.version not in kept.versions():
+                # An earlier one stays until its buffer is needed, because an edited script may resume from it.
+                is_earlier = slot.version and version and slot.version.step < version.step
+                if slot.version and slot.version not in kept.versions() and not is_earlier:
                     slot.clear()
         return kept

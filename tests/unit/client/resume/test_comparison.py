@@ -505,3 +505,30 @@ def test_a_trace_keeps_a_bounded_number_of_records_after_each_possible_resume():
 def test_a_single_step_claims_nothing_about_its_update():
     first = first_pass()
     assert verdict(first, {RESUMED: first[RESUMED]}).text == "checked 1 repeated step: identical, up to its update"
+
+
+def one_whole_step(*, start=1, end=2, gradients=7):
+    records = with_gradients({RESUMED: first_pass()[RESUMED]}, digest=gradients)
+    return changed(records, RESUMED, digests={"before the step: ema": start, "after the step: ema": end})
+
+
+@pytest.mark.parametrize(
+    ("again", "is_edited", "outcome"),
+    [
+        ({"end": 3}, True, "differs"),
+        ({"end": 3}, False, "identical"),
+        ({"end": 3, "gradients": 8}, True, "close"),
+        ({"start": 4, "end": 3}, True, "identical"),
+        ({}, True, "identical"),
+    ],
+)
+def test_after_an_edit_a_deterministic_step_must_make_the_same_of_the_same_weights(again, is_edited, outcome):
+    found = verdict(one_whole_step(), one_whole_step(**again), Circumstances(is_edited=is_edited))
+    assert found.outcome == outcome
+    assert ("another update of ema" in found.text) == (outcome == "differs")
+    assert "up to its update" not in found.text
+
+
+def test_a_verdict_without_an_update_names_the_edit_that_it_could_not_judge():
+    found = verdict_of({0: Finding(why_not="its trace is lost")}, 1, RESUMED, "disk", ["train.py"])
+    assert found.text == "not checked, because its trace is lost. No update was compared after the change of train.py"

@@ -261,9 +261,11 @@ def test_the_state_of_another_run_stays_until_the_user_starts_from_scratch(trial
     script.write_text(script.read_text().replace("build()", "build(int(os.environ.get('SEED', 0)))"))
     directory = leave_on_disk(trial, out := tmp_path / "out", script)
     before = tree(out / "runs")
+    snapshots = set(directory.glob("loop-1/snapshot_*"))
+    assert snapshots
     assert trial(out, script, variables={"SEED": "1"}) == ABORTED
     assert "these differ: the initial weights, the seed (0 before, 1 now), the environment variable SEED" in read(out)
-    assert (tree(out / "runs"), len(list(directory.glob("loop-1/snapshot_*")))) == (before, 1)
+    assert (tree(out / "runs"), set(directory.glob("loop-1/snapshot_*"))) == (before, snapshots)
     trial(out, script, ends_job=True)
     again = {"SEED": "1", "SEAMARK_FROM_SCRATCH": "1"}
     assert [trial(out, script, variables=again, kill_at=moment) for moment in (13, 0)] == [KILLED, 0]
