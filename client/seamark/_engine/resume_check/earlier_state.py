@@ -24,7 +24,7 @@ def step_before_edit(directory: StateDirectory, newest: int, saved: Metadata) ->
     Returns None if ``newest`` is followed by a whole recorded step, or if no recent state is.
     """
     try:
-        trace = RankTrace.decode(read_trace(directory.path, 0))
+        trace = RankTrace.decode(read_trace(str(directory.path), 0))
     except (OSError, DamagedTrace):
         return None
     whole = last_whole_step(trace.records)

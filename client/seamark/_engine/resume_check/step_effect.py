@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Iterable
 from typing import Any
 
 import torch
@@ -64,9 +63,9 @@ def _is_trained(thing: Any) -> bool:
     return isinstance(thing, torch.Tensor) and thing.requires_grad and thing.is_leaf
 
 
-def _tensors_of(holder: Any) -> Iterable[torch.Tensor]:
+def _tensors_of(holder: Any) -> list[torch.Tensor]:
     if isinstance(holder, torch.nn.Module):
-        return holder.parameters()
+        return list(holder.parameters())
     if isinstance(holder, torch.Tensor):
         return [holder]
     # A subclass may run code of the script when it is read.
