@@ -193,7 +193,7 @@ def test_a_new_weight_decay_and_a_new_initial_number_win(home):
 def test_an_earlier_step_and_skipped_steps_get_past_a_spike(home, tmp_path):
     assert home.run(kill_at=IN_SECOND_EPOCH) == KILLED
     (place,) = trainings_in(str(home.path))
-    (saved,) = steps_in(place)
+    saved = max(steps_in(place), key=lambda each: each.step)
     earlier = shutil.copytree(place, tmp_path / "earlier")
     assert home.run(kill_at=10) == KILLED
     shutil.copytree(earlier, place, dirs_exist_ok=True)
@@ -234,7 +234,8 @@ def test_several_runs_in_the_place_are_listed(home):
 
 def test_edited_constants_stay_and_results_of_earlier_weights_are_restored(home):
     assert home.run(kill_at=IN_SECOND_EPOCH) == KILLED
-    step = home.saved_step()
+    # A job with an edit repeats the last whole step.
+    step = home.saved_step() - 1
     home.script.write_text(SCRIPT.replace("table.csv", "mended.csv"))
     # The second start finds the sources of the first, but a snapshot from before the edit.
     assert [home.run(gain=0.0, kill_at=1), home.run(gain=0.0, options={"ACCEPT_DIFFERENCE": 1})] == [KILLED, 0]
