@@ -66,6 +66,18 @@ def test_nothing_is_printed_if_the_job_is_refused(tmp_path: Path, capfd: pytest.
     assert capfd.readouterr().out == ""
 
 
+@pytest.mark.parametrize(("kind", "is_printed"), [("semaphore", False), ("shared_memory", True)])
+def test_the_semaphores_of_an_ended_rank_get_no_warning(tmp_path, capfd, kind, is_printed):
+    warning = (
+        "/usr/lib/python3.12/multiprocessing/resource_tracker.py:254: UserWarning: resource_tracker: "
+        f"There appear to be 2 leaked {kind} objects to clean up at shutdown\n"
+        "  warnings.warn('resource_tracker: There appear to be %d '\n"
+    )
+    with printing(tmp_path):
+        (tmp_path / "rank_0.log").write_text(f"loss 0.5{warning}\nstep 2\n")
+    assert capfd.readouterr().out == f"loss 0.5{warning * is_printed}\nstep 2\n"
+
+
 def test_long_logs_are_printed_unchanged(tmp_path: Path, capfdbinary: pytest.CaptureFixture[bytes]) -> None:
     text = b"".join(b"\x1b[1m%d\xff\r\n" % step for step in range(30_000)) + b"x" * 200_000
     with printing(tmp_path):

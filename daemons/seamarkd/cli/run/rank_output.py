@@ -27,6 +27,10 @@ from seamarkd.common.jobs import ENDED, LATE
 
 NOTE = re.compile(NOTE_IN_LOG.encode() + rb".*\n")
 """Matches a Seamark warning in a rank's log. It is filtered out, since ``seamark run`` prints it once for all ranks."""
+FREED_SEMAPHORES = re.compile(
+    rb"/[^\s:]*/resource_tracker\.py:\d+: .* \d+ leaked semaphore objects .*\n(?:  warnings\.warn\(.*\n)?"
+)
+"""Matches Python's warning that it has freed the semaphores of a killed process. A restart or a stop causes it."""
 POLL = 0.1
 POLL_PER_LOG = 0.002
 """Seconds added to the polling interval for each log file."""
@@ -204,6 +208,8 @@ class RankOutput:
             prefix = self._shown.prefix(log.rank, stream)
             if prefix is not None and begin < end:
                 writer, text = (stream, log.rank, prefix), NOTE.sub(b"", piece.data[begin:end])
+                if b"leaked semaphore" in text:
+                    text = FREED_SEMAPHORES.sub(b"", text)
                 if self._lines[stream] is self.screen:
                     text = self._held.get(writer, b"") + text
                     text, self._held[writer] = self.tracebacks.split(text, log.rank, time.monotonic())
