@@ -75,16 +75,18 @@ TRANSITIONS = {(phase, event): following for phases, event, following in _ROWS f
 
 
 class ScriptPosition:
-    """Where this process is in its script. Only `advance` changes it.
+    """Where this process is in its script. Only `advance` changes its phase and its stage.
 
     Attributes:
         stage: the number of the script's part, which the record stores: 0 is the setup, 1 the first training loop, 2
             the code after it, and so on.
+        has_optimizer: whether the script has created an optimizer.
     """
 
     def __init__(self, phase: RunPhase) -> None:
         self.phase = phase
         self.stage = 0
+        self.has_optimizer = False
 
     def advance(self, event: RunEvent, recorded_loops: int) -> None:
         """Applies ``event`` in a process that has added ``recorded_loops`` training loops to the run."""

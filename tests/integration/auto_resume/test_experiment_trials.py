@@ -239,3 +239,13 @@ def test_an_optimizer_that_begins_with_a_state_is_judged_too(trial, home, script
     edit(script, "parameters(), 0.1", "parameters(), 0.2")
     assert trial(home, script) == ABORTED, read(home)
     assert "lr (0.1 before, 0.2 now)" in read(home)
+
+
+def test_a_folder_with_only_the_initial_weights_is_not_taken_for_that_of_another_run(trial, home, script, tmp_path):
+    set_up = "assert not os.path.exists('first')\nos.mkdir('first')\ntorch.save(model.state_dict(), 'first/init.pt')"
+    edit(script, "# set-up", set_up)
+    assert trial(plain := prepare(tmp_path / "plain"), script, resumes=False) == 0
+    stop(trial, home, script)
+    assert trial(home, script) == 0, read(home)
+    assert has_resumed(home)
+    assert read(home, "result") == read(plain, "result")

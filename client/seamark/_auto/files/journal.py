@@ -1,8 +1,8 @@
 """Tracks what earlier attempts of a run wrote, and which of those files rerun setup code may see and change.
 
-An *output* is a path that the run created, and changed after its setup code. A directory with only a few small text
-files from setup, such as a copy of the configuration, is also an output, and so is the checkpoint of step 0.
-Downloaded datasets and other jobs' files are not.
+An *output* is a path that the run created, and changed after its setup code. A directory with only a few files from
+setup, such as a copy of the configuration or the results of a first evaluation, is also an output, and so is the
+checkpoint of step 0. Downloaded datasets and other jobs' files are not.
 
 The journal records only writes, so it does not grow when setup code scans many files.
 """
@@ -78,6 +78,7 @@ class Journal:
         self.marks["input"] -= {absolute(each.path) for each in only(Wrote, events) if each.is_of_loop}
         last = {(event.job, event.restarts, event.rank): event for event in only(Wrote, events)}.values()
         self._last_writes = {absolute(each.path) for each in last if each.is_of_loop and each.kind != "checkpoint"}
+        self._early_results = self._find_early_results()
         self.initial_checkpoints: set[str] = set()
         for path in self._first_of_series():
             self.initial_checkpoints.update((path, *ancestors(path)))
@@ -93,6 +94,19 @@ class Journal:
     def _note_change(self, path: str, stage: int) -> None:
         for each in (path, *ancestors(path)):
             self._last_stages[each] = max(stage, self._last_stages.get(each, 0))
+
+    def _find_early_results(self) -> set[str]:
+        """Returns the files that the script has only written, between creating an optimizer and a loop's first update.
+
+        These are initial weights, or the results of a first evaluation. Many such files are more likely a dataset.
+        """
+        files = {
+            path: each.stage
+            for path, each in self.first.items()
+            if each.has_optimizer and each.kind != "directory" and path not in self.marks["input"]
+        }
+        counts = Counter(files.values())
+        return {path for path, stage in files.items() if counts[stage] <= MOST_NOTES}
 
     def _first_of_series(self) -> Iterator[str]:
         """Yields the checkpoints of setup code whose names differ only in numbers from one of the following loop."""
@@ -156,13 +170,17 @@ class Journal:
         return {path for path in later if not self.is_log(path) and (is_wanted(path) or not may_be_marker(path))}
 
     def is_note(self, path: str) -> bool:
-        """Whether a path is a small text file that the script only wrote, or a directory with a few such files."""
+        """Whether a path is a small text file that the script only wrote, or a directory with a few such files.
+
+        The directory may also have early results, and files that training has yet to fill.
+        """
         if (event := self.first.get(path)) is None or path in self.marks["input"]:
             return False
         if event.kind != "directory":
             return event.kind == "link" or self.is_log(path) or (event.kind == "text" and _size(path) <= LARGEST_NOTE)
         inside = _first_entries(path, MOST_NOTES + 1)
-        return len(inside) <= MOST_NOTES and all(self.is_note(each) or self._is_unfilled(each) for each in inside)
+        others = (each for each in inside if each not in self._early_results)
+        return len(inside) <= MOST_NOTES and all(self.is_note(each) or self._is_unfilled(each) for each in others)
 
     def _is_unfilled(self, path: str) -> bool:
         """Whether setup code has only begun a file for training to fill: a stream, or an array that is still zero."""

@@ -500,4 +500,5 @@ class Outputs:
         if self.position.phase not in IN_LOOP:
             event.pattern = names.pattern_of(event.path, socket.gethostname())
             event.has_time = names.has_time(os.path.basename(path), self.started_at - CLOCK_SLACK, time.time())
+            event.has_optimizer = self.position.has_optimizer
         return event

@@ -179,6 +179,8 @@ def watch_torch() -> None:
 
     def note_optimizer(optimizer: Any) -> None:
         optimizers.add(optimizer)
+        if run := current_run():
+            run.position.has_optimizer = True
         _create_tracker()
 
     def before_scaled_update(scaler: Any, optimizer: Any, *_: object, **__: object) -> None:

@@ -87,6 +87,7 @@ class Wrote(Event):
         is_new: whether the path did not exist.
         pattern, has_time: the results of ``names.pattern_of`` and ``names.has_time``.
         is_renamed: whether the script has renamed another file to the path.
+        has_optimizer: whether code outside of a training loop wrote it when the script had an optimizer.
     """
 
     path: str
@@ -96,6 +97,7 @@ class Wrote(Event):
     pattern: int = 0
     has_time: bool = False
     is_renamed: bool = False
+    has_optimizer: bool = False
 
     @property
     def is_of_loop(self) -> bool:

@@ -10,7 +10,7 @@ from seamark._auto.files.logs import Tail
 from seamark._auto.files.outputs import MOST_PATHS, Outputs
 from seamark._auto.phases import RunPhase, ScriptPosition
 from seamark._auto.record import names
-from seamark._auto.record.events import DamagedRecord, Note, RunRecord, Wrote, read_events
+from seamark._auto.record.events import DamagedRecord, Marked, Note, RunRecord, Wrote, read_events
 from seamark._auto.record.fingerprint import Sources
 from seamark._worker.host.launched import checksum_of
 
@@ -95,6 +95,26 @@ def test_the_folder_of_a_failed_setup_is_hidden_if_its_array_is_still_empty(tmp_
     (tmp_path / "array.dat").write_bytes(content)
     journal = Journal([Wrote(str(tmp_path), "directory", 0, True)])
     assert (str(tmp_path) in journal.outputs(0)) == is_hidden
+
+
+@pytest.mark.parametrize(
+    ("count", "has_optimizer", "is_read", "is_hidden"),
+    [(2, True, False, True), (2, False, False, False), (2, True, True, False), (20, True, False, False)],
+    ids=["results", "prepared data", "cache", "data set"],
+)
+def test_a_folder_with_the_results_of_a_first_evaluation_is_hidden(tmp_path, count, has_optimizer, is_read, is_hidden):
+    events = [Wrote(str(tmp_path), "directory", 0, True)]
+    folders = {str(tmp_path)}
+    for number in range(count):
+        path = tmp_path / str(number) / "sample.png"
+        path.parent.mkdir()
+        path.write_bytes(b"pixels")
+        folders.add(str(path.parent))
+        events.append(Wrote(str(path.parent), "directory", 0, True))
+        events.append(Wrote(str(path), "binary", 0, True, has_optimizer=has_optimizer))
+        if is_read:
+            events.append(Marked(str(path), "input"))
+    assert Journal(events).outputs(0) == (folders if is_hidden else set())
 
 
 def test_a_tail_has_no_bytes_of_another_writer():
