@@ -23,7 +23,11 @@ WAITS = frozenset({
 
 def stack_of(thread: threading.Thread) -> list[FrameType]:
     """Returns a thread's frames, innermost first. One that has ended has none."""
-    top = sys._current_frames().get(thread.ident or 0) if thread.is_alive() else None
+    if thread is threading.current_thread():
+        # A frame that refers to itself would keep its callers' variables alive until the next garbage collection.
+        top: FrameType | None = sys._getframe(1)
+    else:
+        top = sys._current_frames().get(thread.ident or 0) if thread.is_alive() else None
     return [frame for frame, _ in traceback.walk_stack(top)] if top else []
 
 

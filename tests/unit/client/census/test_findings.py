@@ -7,6 +7,7 @@ import itertools
 import multiprocessing
 import queue
 import threading
+import weakref
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -238,3 +239,17 @@ def test_a_task_of_the_loop_puts_off_snapshots_and_is_a_finding_if_it_never_ends
             assert not loop.census.puts_off_snapshot()
         finally:
             gate.set()
+
+
+def test_a_census_keeps_none_of_the_loops_objects_alive() -> None:
+    loop = Loop({})
+    gc.disable()
+    try:
+        for _ in range(2):
+            activations = torch.zeros(3)
+            reference = weakref.ref(activations)
+            loop.snapshot()
+            activations = activations + 1
+            assert reference() is None
+    finally:
+        gc.enable()
