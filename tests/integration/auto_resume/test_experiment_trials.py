@@ -225,6 +225,9 @@ def test_a_training_without_snapshots_is_not_restarted_into_its_outputs(
 def test_a_new_version_of_the_package_that_trains_is_an_edit(trial, home, script, old, new, words):
     package = script.parent / "site-packages"
     package.mkdir()
+    # In a package, only a loop whose names suggest training has a snapshot in each step.
+    edit(script, "finish, update", "finish, update as train_step")
+    edit(script, "update(", "train_step(")
     script.rename(package / "trainer.py")
     script.write_text(f"import runpy, sys\nsys.path.append({str(package)!r})\nrunpy.run_module('trainer')\n")
     stop(trial, home, script)
