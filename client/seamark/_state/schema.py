@@ -185,7 +185,7 @@ class Metadata(TypedDict, total=False):
     """The settings that the script's setup code has made in the process that saved the state (``changes.py``)."""
     recorded_loss: tuple[int, float]
     """The latest step that this rank has recorded for the check of a resume, and its loss."""
-    step_size: tuple[int, ...]
+    step_size: tuple[Any, ...]
     """The fields of this rank's latest ``StepSize``, by which a later job notices another global batch size."""
     resting_loaders: dict[str, Any]
     """The state of the loaders that a trainer holds besides that of its training (``loaders/resting.py``)."""

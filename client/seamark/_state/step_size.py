@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import statistics
 import sys
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable
 from typing import NamedTuple
 
@@ -22,18 +22,31 @@ class StepSize(NamedTuple):
     Attributes:
         samples, batches: what it takes from DataLoaders that have a batch size.
         schedule_steps: how often it steps the LR schedulers.
+        by_loader: the samples and batches from each loader that it reads, after the type and length of its dataset.
     """
 
     samples: int
     batches: int
     schedule_steps: int
+    by_loader: tuple[tuple[str, int, int], ...] = ()
+
+    def comparable_to(self, other: StepSize) -> StepSize:
+        """Returns this size without the loaders that ``other`` has not read, unless the two have none in common.
+
+        A script may read a second loader in only some of its steps.
+        """
+        kinds = {kind for kind, _, _ in other.by_loader}
+        common = [(samples, batches) for kind, samples, batches in self.by_loader if kind in kinds]
+        if not common:
+            return self
+        return StepSize(sum(each for each, _ in common), sum(each for _, each in common), self.schedule_steps)
 
 
 class _Counts(NamedTuple):
-    """The counters before a step. ``passes`` has the batches that each pass has yielded, and their size."""
+    """The counters before a step. ``passes`` has each pass's number of yielded batches, batch size and kind."""
 
     step: int
-    passes: dict[int, tuple[int, int]]
+    passes: dict[int, tuple[int, int, str]]
     schedule_steps: int
 
 
@@ -59,7 +72,9 @@ class StepMeter:
 
     def before_step(self, step: int, schedule_steps: int) -> int:
         """A duty. ``schedule_steps`` is how often the LR schedulers have stepped so far."""
-        passes = {each.serial: (each.handed, each.batching.size) for each in running_passes() if each.batching.size}
+        passes = {
+            each.serial: (each.handed, each.batching.size, each.kind) for each in running_passes() if each.batching.size
+        }
         before, self._before = self._before, _Counts(step, passes, schedule_steps)
         if before and before.step == step - 1:
             self._tries += 1
@@ -81,7 +96,14 @@ def _size_between(before: _Counts, after: _Counts) -> StepSize | None:
     """Returns the size of a step, or None if it has taken no batch or has ended a pass."""
     if not before.passes.keys() <= after.passes.keys():
         return None
-    taken = [(after.passes[serial][0] - handed, size) for serial, (handed, size) in before.passes.items()]
-    samples = sum(batches * size for batches, size in taken)
-    batches = sum(batches for batches, _ in taken)
-    return StepSize(samples, batches, after.schedule_steps - before.schedule_steps) if samples else None
+    samples = Counter[str]()
+    batches = Counter[str]()
+    for serial, (handed, size, kind) in before.passes.items():
+        taken = after.passes[serial][0] - handed
+        dataset, _, _ = kind.rsplit(" ", 2)
+        samples[dataset] += taken * size
+        batches[dataset] += taken
+    by_loader = tuple((kind, count, batches[kind]) for kind, count in sorted(samples.items()) if count)
+    if not by_loader:
+        return None
+    return StepSize(samples.total(), batches.total(), after.schedule_steps - before.schedule_steps, by_loader)

@@ -155,15 +155,18 @@ def about_step_size(
     ``first`` is the size of the first step after the resume, and ``unfit`` the result of `_unfit_schedule`.
     """
     if former is None or present is None:
-        warnings = [unfit]
-    elif former.samples != present.samples:
-        change = change_of("the global batch size", former.samples * ranks, present.samples * ranks)
+        return [unfit] if unfit else []
+    first = first and first.comparable_to(former)
+    earlier = former.comparable_to(present)
+    present = present.comparable_to(former)
+    if earlier.samples != present.samples:
+        change = change_of("the global batch size", earlier.samples * ranks, present.samples * ranks)
         warnings = [
             f"this is not the same training, because a step takes another number of samples: {change}. To avoid "
             "that, keep the product of the batch size and the gradient accumulation",
             unfit,
         ]
-    elif former.batches == present.batches:
+    elif earlier.batches == present.batches:
         warnings = [unfit]
     elif first and first.samples < present.samples:
         warnings = [

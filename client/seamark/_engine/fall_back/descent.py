@@ -464,11 +464,14 @@ class Descent:
             return
 
         def compare(present: StepSize | None) -> None:
-            if RESIZING.sizes and present and present.samples != former.samples:
-                self._files.take_back()
-                cause = f"a step takes another number of samples ({former.samples} before, {present.samples} now)"
-                facts = self._facts()._replace(differs_after_edit=True)
-                ending.stop(self._reason_to_stop(cause, facts), can_raise=False)
+            if RESIZING.sizes and present:
+                before = former.comparable_to(present).samples
+                now = present.comparable_to(former).samples
+                if before != now:
+                    self._files.take_back()
+                    cause = f"a step takes another number of samples ({before} before, {now} now)"
+                    facts = self._facts()._replace(differs_after_edit=True)
+                    ending.stop(self._reason_to_stop(cause, facts), can_raise=False)
             self._snapshots.holds.discard(UNMEASURED)
 
         self._snapshots.holds.add(UNMEASURED)

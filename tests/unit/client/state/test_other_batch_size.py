@@ -260,7 +260,28 @@ def test_the_size_of_a_step_leaves_out_an_evaluation_and_the_end_of_a_pass() -> 
         meter.before_step(step, step)
         batches.skip(2)
         evaluated.skip(step == 1)
-    assert sizes == [StepSize(6, 2, 1)]
+    assert sizes == [StepSize(6, 2, 1, (("range 15", 6, 2),))]
+
+
+def size_of_steps(*reads: tuple[int, int, int]) -> StepSize | None:
+    """Measures steps that read loaders, each given by its length, its batch size and its batches in a step."""
+    meter = StepMeter()
+    loaders = [(Batches(DataLoader(range(length), size), None, None, 0), count) for length, size, count in reads]
+    for step in range(5):
+        for batches, count in loaders:
+            batches.skip(count)
+        meter.before_step(step, step)
+    return meter.latest
+
+
+@pytest.mark.parametrize(
+    ("main", "change"), [((90, 6, 1), ""), ((90, 3, 2), ""), ((90, 3, 1), "(6 before, 3 now)")], ids=str
+)
+def test_a_loader_that_only_some_steps_read_does_not_count(main, change) -> None:
+    former = size_of_steps((90, 6, 1))
+    present = size_of_steps(main, (40, 3, 1))
+    warnings = about_step_size(former, present, present, "", 1)
+    assert [change in text for text in warnings] == [True] * bool(change)
 
 
 @pytest.mark.parametrize(
