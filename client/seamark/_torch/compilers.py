@@ -75,6 +75,11 @@ def caches_in_use(compiler: Compiler) -> dict[Compiler, str]:
     return found if compiler == "inductor" else {name: path for name, path in found.items() if name == compiler}
 
 
+def has_compiled() -> bool:
+    """Returns whether ``torch.compile`` has traced any code in this process."""
+    return bool(getattr(sys.modules.get("torch._dynamo.convert_frame"), "FRAME_COUNTER", 0))
+
+
 def seconds_of_compiling() -> float:
     """Returns how long ``torch.compile`` has taken in this process, or 0 if it has not used Inductor."""
     times: dict[str, float] = getattr(sys.modules.get("torch._dynamo.utils"), "calculate_time_spent", dict)()

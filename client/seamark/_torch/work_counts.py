@@ -9,6 +9,8 @@ import sys
 import threading
 from typing import Any
 
+from seamark._torch.compilers import has_compiled
+
 LOADER_CALLS = [0]
 """How often the iterators of DataLoaders were advanced. The hooks in ``data_loader.py`` count this."""
 
@@ -32,8 +34,7 @@ class ForwardProbe:
     def arm(self) -> None:
         """Installs the hook, unless the script uses ``torch.compile``, which would compile its model again."""
         modules = sys.modules.get("torch.nn.modules.module")
-        has_compiled = getattr(sys.modules.get("torch._dynamo.convert_frame"), "FRAME_COUNTER", 0)
-        if self._hook is None and modules is not None and not has_compiled:
+        if self._hook is None and modules is not None and not has_compiled():
             self._hook = modules.register_module_forward_pre_hook(self._count)
 
     def disarm(self) -> None:

@@ -106,15 +106,56 @@ def stop_and_edit(trial, out: Path, script: Path, old: str, new: str) -> None:
 STOPS = "if step == 5: os.kill(os.getpid(), signal.SIGTERM)"
 
 
+@pytest.mark.parametrize("scale", ["1.0005", "1.000002"])
 @pytest.mark.parametrize(("restarts_freely", "codes"), [(False, [ABORTED]), (True, [RESTARTS, ABORTED])])
-def test_an_edit_that_changes_the_loss_slightly_stops_the_job(trial, out, script, restarts_freely, codes):
+def test_an_edit_that_changes_the_loss_slightly_stops_the_job(trial, out, script, restarts_freely, codes, scale):
     write(script, scale="1.0000", end=STOPS)
-    stop_and_edit(trial, out, script, "1.0000", "1.0005")
+    stop_and_edit(trial, out, script, "1.0000", scale)
     assert [trial(out, script, restarts_freely=restarts_freely) for _ in codes] == codes, read(out)
     assert "after a change of" in read(out)
     assert trial(out, script, ends_job=True) == 0
-    script.write_text(script.read_text().replace("1.0005", "1.0000"))
+    script.write_text(script.read_text().replace(scale, "1.0000"))
     assert trial(out, script, restarts_freely=restarts_freely) == 0, read(out)
+
+
+def test_the_next_job_knows_of_identical_steps_that_sigterm_has_ended(trial, out, script):
+    stops = "if step == 8 and os.path.exists('../stop'): os.kill(os.getpid(), signal.SIGTERM)"
+    write(script, "model[3].weight.register_hook(lambda x: x * 1.0)", end=stops)
+    assert trial(out, script, kill_at=2 * 15, rare=True) == KILLED
+    (stop := out.with_name("stop")).touch()
+    assert trial(out, script, rare=True) == 143, read(out)
+    assert "the state from before the resume is kept" in read(out)
+    assert trial(out, script, ends_job=True) == 0
+    stop.unlink()
+    # Without daemons, only a run that is known to be deterministic stops for the last bits of gradients.
+    script.write_text(script.read_text().replace("x * 1.0", "x * 1.00001"))
+    assert trial(out, script) == ABORTED, read(out)
+    assert "other gradients" in read(out)
+
+
+ACCUMULATES = """\
+import os, signal, torch
+from parts import build, finish
+
+model, optimizer = build()
+loader = torch.utils.data.DataLoader(torch.randn(120, 4), 2)
+for number, batch in enumerate(loader, 1):
+    model(batch).square().mean().backward()
+    if number % 2 == 0:
+        optimizer.step()
+        optimizer.zero_grad()
+    if number == 20:
+        os.kill(os.getpid(), signal.SIGTERM)
+finish(model)
+"""
+
+
+def test_an_edit_that_gives_an_update_more_batches_stops_the_job(trial, out, script):
+    script.write_text(ACCUMULATES)
+    stop_and_edit(trial, out, script, "% 2 == 0", "% 4 == 0")
+    script.write_text(script.read_text().replace("if number == 20", "if False"))
+    assert trial(out, script) == ABORTED, read(out)
+    assert "after a change of" in read(out)
 
 
 def test_an_edit_that_acts_after_the_backward_pass_stops_the_job(trial, out, script):

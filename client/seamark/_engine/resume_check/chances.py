@@ -32,6 +32,7 @@ class Circumstances(NamedTuple):
         was_deterministic: as ``RankTrace.is_deterministic``.
         presumes_determinism: whether to judge as if the kernels were known to repeat each bit, also on a GPU.
         is_edited: whether the user has changed the script or its variables since the first pass.
+        has_compiled: whether the process uses ``torch.compile``, whose kernels depend on the shapes that it has met.
     """
 
     simulators: tuple[str, ...] = ()
@@ -42,6 +43,7 @@ class Circumstances(NamedTuple):
     was_deterministic: bool = False
     presumes_determinism: bool = False
     is_edited: bool = False
+    has_compiled: bool = False
 
 
 def first_chance(first: Records, again: Records, resumed_from: int, known: Circumstances) -> Chance:

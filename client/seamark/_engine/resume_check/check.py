@@ -18,7 +18,14 @@ from seamark._engine.pacing import NEVER
 from seamark._engine.resume_check.batch_window import BatchWindow, is_milestone
 from seamark._engine.resume_check.chances import Circumstances
 from seamark._engine.resume_check.circumstances import circumstances_of, is_other_machine, with_suspects
-from seamark._engine.resume_check.comparison import Finding, compare, loss_of, verdict_of, with_known_loss
+from seamark._engine.resume_check.comparison import (
+    Finding,
+    compare,
+    loss_of,
+    shown_determinism,
+    verdict_of,
+    with_known_loss,
+)
 from seamark._engine.resume_check.doubts import Doubt, doubt_of
 from seamark._engine.resume_check.recorder import Recorder
 from seamark._engine.resume_check.stored_trace import StoredTrace
@@ -152,13 +159,14 @@ class ResumeChecker:
     def _judge_together(self) -> None:
         if not self._is_pending:
             return
-        verdict, doubt = decide(self._final_findings(), lambda each: self._judged(dict(enumerate(each))), None)
+        findings = self._final_findings()
+        verdict, doubt, is_deterministic = decide(findings, lambda each: self._judged(dict(enumerate(each))), None)
         self._is_pending = False
         self._fall_if_wrong(verdict, doubt, is_together=True)
         if self._rank == 0:
             self._report(verdict)
-        self._trace.note_verdict(verdict)
         with self._lock:
+            self._trace.note_determinism(is_deterministic)
             earlier = {step: record for step, record in self._first.items() if step < self._resumed_from}
             self._records = earlier | self._records
             self._first = {}
@@ -176,11 +184,11 @@ class ResumeChecker:
         end = self._run.step + 1
         return self._finding(end), self._finding(end, presumes_determinism=True)
 
-    def _judged(self, findings: Mapping[int, tuple[Finding, Finding]]) -> tuple[ResumeVerdict, Doubt]:
+    def _judged(self, findings: Mapping[int, tuple[Finding, Finding]]) -> tuple[ResumeVerdict, Doubt, bool | None]:
         usual = {rank: each[0] for rank, each in findings.items()}
         strict = {rank: each[1] for rank, each in findings.items()}
         resume = self._ranks, self._resumed_from, self._source, self._descent.edits
-        return verdict_of(usual, *resume), doubt_of(strict, *resume)
+        return verdict_of(usual, *resume), doubt_of(strict, *resume), shown_determinism(usual, self._resumed_from)
 
     def _fall_if_wrong(self, verdict: ResumeVerdict, doubt: Doubt, *, is_together: bool) -> None:
         # Ctrl-C may have cut a step short, and the user has asked for another batch size.
@@ -342,14 +350,25 @@ class ResumeChecker:
 
     def _judge_alone(self) -> None:
         own, strict = self._final_findings()
-        verdict, doubt = self._judged({self._rank: (own, strict)})
+        verdict, doubt, is_deterministic = self._judged({self._rank: (own, strict)})
         self._is_pending = False
         self._fall_if_wrong(verdict, doubt, is_together=False)
         # If a failure has come before the first repeated step, the next resume gets the verdict.
         if verdict.outcome == DIFFERS or (self._rank == 0 and (own.pairs or own.lost or not self._expected)):
             self._report(verdict)
+        self._keep_determinism(is_deterministic)
         # An exception may be closing the loop, and another rank or the next attempt may still fall.
         self._descent.confirm(is_final=False)
+
+    def _keep_determinism(self, is_shown: bool | None) -> None:
+        """Stores what a verdict at the loop's end has shown. No vote follows that would pass the trace on."""
+        with self._lock:
+            if not self._trace.note_determinism(is_shown):
+                return
+            self._store()
+        if self._trace.is_due(self._trusted()):
+            self._wait_for_writer()
+            self._trace.write()
 
     def hold_snapshot(self) -> None:
         """Takes no further snapshot, so that a failure repeats steps. Call it in the same step on all ranks."""

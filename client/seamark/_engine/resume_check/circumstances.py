@@ -14,6 +14,7 @@ from seamark._engine.resume_check.chances import Circumstances
 from seamark._state.tracked_state import TrackedState
 from seamark._storage.traces import GPU, MACHINE, StepRecord
 from seamark._torch import gpu
+from seamark._torch.compilers import has_compiled
 from seamark._worker.errors.suspects import SUSPECTS
 
 ENGINES = ("vllm", "sglang")
@@ -56,7 +57,7 @@ def circumstances_of(state: TrackedState, *, was_deterministic: bool) -> Circums
 
 def with_suspects(known: Circumstances) -> Circumstances:
     """Adds what the restore and the steps since then have found. Any thread may call it."""
-    return known._replace(simulators=SUSPECTS.simulators, unseeded=SUSPECTS.unseeded)
+    return known._replace(simulators=SUSPECTS.simulators, unseeded=SUSPECTS.unseeded, has_compiled=has_compiled())
 
 
 def _has_inner_dropout(module: torch.nn.Module) -> bool:

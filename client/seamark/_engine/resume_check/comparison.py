@@ -9,7 +9,7 @@ from typing import NamedTuple
 from seamark._engine.resume_check.chances import Circumstances, first_chance
 from seamark._engine.resume_check.differences import OTHER_OPTIMIZER, OTHER_WEIGHTS, StepJudge
 from seamark._engine.resume_check.evidence import Chance, Difference, Proof, Subject, is_proof
-from seamark._engine.resume_check.losses import equal_gradients, is_same
+from seamark._engine.resume_check.losses import EQUAL_STEPS, equal_gradients, is_same
 from seamark._protocol.messages import (
     CLOSE,
     DIFFERS,
@@ -118,6 +118,18 @@ def verdict_of(
     return ResumeVerdict(resumed_from, outcome, text, source, count, differs_at, rank, lost, possible, before, again)
 
 
+def shown_determinism(findings: Mapping[int, Finding], resumed_from: int) -> bool | None:
+    """Returns whether the ranks' findings show that the run repeats each bit; None if they show neither.
+
+    What the resume has not restored plays no part if the steps are identical nevertheless.
+    """
+    complete = {rank: finding._replace(lost=()) for rank, finding in findings.items()}
+    verdict = verdict_of(complete, len(findings), resumed_from, "")
+    if verdict.outcome == IDENTICAL and verdict.compared >= EQUAL_STEPS:
+        return True
+    return False if verdict.outcome in (CLOSE, EQUIVALENT) else None
+
+
 def _is_within(name: str, variable: str) -> bool:
     return name == variable or name.startswith((f"{variable}.", f"{variable}["))
 
@@ -180,7 +192,10 @@ def _without_proof(findings: Sequence[Finding], *, is_incomplete: bool) -> tuple
     ]
     if not notable:
         pairs = [pair for each in findings for pair in each.pairs]
-        return (INCOMPLETE, "no difference so far") if is_incomplete else _agreement(pairs)
+        outcome, text = _agreement(pairs)
+        if is_incomplete:
+            return INCOMPLETE, "no difference so far" if outcome == IDENTICAL else text
+        return outcome, text
     first = min(notable, key=lambda each: (each.step, each.subject is not Subject.STATE))
     is_of_state = first.subject is Subject.STATE
     noise = "noise" if is_of_state else "sampling from a noisy model"

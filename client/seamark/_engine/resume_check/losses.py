@@ -35,6 +35,7 @@ class LossJudge:
         first: the records of the first pass. They show how much the loss varies.
         was_deterministic: whether an earlier resume has shown the run to be deterministic.
         presumes_determinism: as in ``Circumstances``.
+        is_eager_edit: whether the script was edited, and does not use ``torch.compile``.
 
     Attributes:
         noisy_at: the first step with other bits; infinite if there is none.
@@ -42,12 +43,19 @@ class LossJudge:
     """
 
     def __init__(
-        self, first: Mapping[int, StepRecord], resumed_from: int, *, was_deterministic: bool, presumes_determinism: bool
+        self,
+        first: Mapping[int, StepRecord],
+        resumed_from: int,
+        *,
+        was_deterministic: bool,
+        presumes_determinism: bool,
+        is_eager_edit: bool,
     ) -> None:
         self._first = first
         self._next_step = resumed_from
         self._was_deterministic = was_deterministic or presumes_determinism
         self._presumes_determinism = presumes_determinism
+        self._is_eager_edit = is_eager_edit
         self._has_gradients = False
         self._is_on_other_machine = False
         self._equal_steps = 0
@@ -104,6 +112,8 @@ class LossJudge:
         """Returns by how much a loss may differ, or None if noise can explain any difference."""
         if not (is_early or self.is_deterministic):
             return None
+        if is_early and self._counts_each_bit(record):
+            return 0.0
         size = abs(record.losses[number])
         last_bits = max(size * LAST_BITS_ON_GPU, ZERO) if record.on_gpu else size * LAST_BITS_ON_CPU
         least = max(last_bits, 4 * record.precision * size)
@@ -113,6 +123,13 @@ class LossJudge:
         if self._is_on_other_machine:
             return max(least, jump, ON_OTHER_MACHINE * size, ZERO)
         return max(least, jump)
+
+    def _counts_each_bit(self, record: StepRecord) -> bool:
+        """Returns whether a value from before the first update has no tolerance.
+
+        A normalization can shrink the effect of an edit on the loss to its last bits.
+        """
+        return self._is_eager_edit and self._was_deterministic and self.is_deterministic and not record.on_gpu
 
     def _has_same_kernels(self, record: StepRecord) -> bool:
         # On a GPU, each process may choose its kernels by timing them.
@@ -125,6 +142,7 @@ class LossJudge:
             self._has_gradients |= bool(are_equal)
             return
         tolerance = OF_DETERMINISTIC_NORM if self._has_same_kernels(before) else OF_GRADIENT_NORM
+        counts_each_bit = self._counts_each_bit(before)
         self.note_noise(now.step)
         old, new = before.gradient_norm, now.gradient_norm
         is_far = math.isfinite(old + new) and not math.isclose(old, new, rel_tol=tolerance, abs_tol=ZERO)
@@ -132,6 +150,8 @@ class LossJudge:
         if is_far and old and not self.updates:
             text = f"gradients {new / old:.4g} times as large as before"
             yield Difference(now.step, text, Subject.GRADIENTS, Proof.IF_DETERMINISTIC)
+        elif counts_each_bit and not self.updates:
+            yield Difference(now.step, "other gradients", Subject.GRADIENTS, Proof.IF_DETERMINISTIC)
 
 
 def is_other(name: str, before: StepRecord, now: StepRecord) -> bool:

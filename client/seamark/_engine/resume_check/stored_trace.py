@@ -6,8 +6,6 @@ import contextlib
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
 
-from seamark._engine.resume_check.losses import EQUAL_STEPS
-from seamark._protocol.messages import CLOSE, EQUIVALENT, IDENTICAL, ResumeVerdict
 from seamark._storage import traces
 from seamark._storage.traces import COPY, OWN, DamagedTrace, RankTrace, StepRecord
 from seamark._torch.group import gather, own_rank, world_size
@@ -131,12 +129,13 @@ class StoredTrace:
         """Notes that the run has anchors of these steps. Earlier ones stay until these replace them."""
         self.anchors = tuple(sorted({*self.anchors, *steps})[-KEPT_ANCHORS:])
 
-    def note_verdict(self, verdict: ResumeVerdict) -> None:
-        """Notes what a verdict shows about the run's determinism."""
-        if verdict.outcome == IDENTICAL and verdict.compared >= EQUAL_STEPS:
-            self.is_deterministic = True
-        elif verdict.outcome in (CLOSE, EQUIVALENT):
-            self.is_deterministic = False
+    def note_determinism(self, is_shown: bool | None) -> bool:
+        """Notes a result of ``shown_determinism``, and returns whether it is news. The trace is then due again."""
+        if is_shown is None or is_shown == self.is_deterministic:
+            return False
+        self.is_deterministic = is_shown
+        self._written = 0
+        return True
 
     def is_due(self, steps: Iterable[int]) -> bool:
         """Returns whether to call `write`, given the steps that have a record."""

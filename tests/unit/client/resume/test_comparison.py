@@ -11,8 +11,9 @@ from msgspec.structs import replace
 
 from seamark._engine.resume_check.batch_window import BatchWindow
 from seamark._engine.resume_check.chances import Circumstances
-from seamark._engine.resume_check.comparison import Finding, compare, verdict_of, with_known_loss
-from seamark._storage.traces import MOST_COMPARED, DamagedTrace, RankTrace, StepRecord, worth_keeping
+from seamark._engine.resume_check.comparison import Finding, compare, shown_determinism, verdict_of, with_known_loss
+from seamark._engine.resume_check.doubts import doubt_of
+from seamark._storage.traces import MACHINE, MOST_COMPARED, DamagedTrace, RankTrace, StepRecord, worth_keeping
 
 RESUMED = 100
 DIGESTS = {"data": 1, "optimizer": 2, "step counts on a GPU": 0, "RNG state of torch": 3}
@@ -437,11 +438,14 @@ def test_guesses_are_named_unless_the_repeated_steps_agree():
     )
 
 
-@pytest.mark.parametrize("errors", [{}, {101: 1e-6}])
-def test_a_resume_without_a_variable_is_neither_identical_nor_close(errors):
+@pytest.mark.parametrize(
+    ("errors", "text"),
+    [({}, "no difference so far"), ({100: 0.002}, "same batches and RNG state, losses within 0.095 %")],
+)
+def test_a_resume_without_a_variable_is_neither_identical_nor_close(errors, text):
     found = verdict(first := first_pass(), with_errors(first, errors), lost=("best",))
     assert found.outcome == "incomplete"
-    assert found.text == "checked 16 repeated steps: no difference so far. Not restored: best"
+    assert found.text == f"checked 16 repeated steps: {text}. Not restored: best"
 
 
 @pytest.mark.parametrize("again", [{}, first_pass(on_gpu=True)])
@@ -527,6 +531,37 @@ def test_after_an_edit_a_deterministic_step_must_make_the_same_of_the_same_weigh
     assert found.outcome == outcome
     assert ("another update of ema" in found.text) == (outcome == "differs")
     assert "up to its update" not in found.text
+
+
+@pytest.mark.parametrize("again", [with_errors(one_whole_step(), {RESUMED: 4e-7}), one_whole_step(gradients=8)])
+@pytest.mark.parametrize(
+    ("known", "outcome"),
+    [
+        (Circumstances(is_edited=True, was_deterministic=True), "differs"),
+        (Circumstances(is_edited=True, was_deterministic=True, has_compiled=True), "close"),
+        (Circumstances(is_edited=True), "close"),
+        (Circumstances(was_deterministic=True), "close"),
+    ],
+)
+def test_after_an_edit_each_bit_of_a_deterministic_first_step_counts(again, known, outcome):
+    assert verdict(one_whole_step(), again, known).outcome == outcome
+
+
+@pytest.mark.parametrize(("machine", "is_doubted"), [(1, True), (2, False)])
+def test_other_last_bits_after_an_edit_need_a_second_resume_on_the_same_machine(machine, is_doubted):
+    first = changed(first_pass(), RESUMED, digests={MACHINE: 1})
+    again = changed(with_errors(first, {RESUMED: 4e-7}), RESUMED, digests={MACHINE: machine})
+    finding = compare(first, again, RESUMED, Circumstances(is_edited=True, presumes_determinism=True))
+    doubt = doubt_of({0: finding._replace(lost=("cache",))}, 1, RESUMED, "disk", ["model.py"])
+    assert (doubt.difference is not None) == is_doubted
+
+
+@pytest.mark.parametrize("lost", [(), ("cache",)])
+@pytest.mark.parametrize(("steps", "error", "is_shown"), [(3, 0, True), (2, 0, None), (3, 1e-6, False)])
+def test_three_steps_with_the_same_bits_show_determinism_whatever_is_not_restored(steps, error, is_shown, lost):
+    first = {step: record for step, record in first_pass().items() if step < RESUMED + steps}
+    finding = compare(first, with_errors(first, {RESUMED: error}), RESUMED)
+    assert shown_determinism({1: finding._replace(lost=lost)}, RESUMED) is is_shown
 
 
 def test_a_verdict_without_an_update_names_the_edit_that_it_could_not_judge():
