@@ -13,7 +13,7 @@ IN_POD = {"KUBERNETES_SERVICE_HOST": "127.0.0.1"}
 RANK = """
 import os, time
 print("HERE", *map(os.environ.get, ["RANK", "NODE_RANK", "WORLD_SIZE", "OF_HOST", "SEAMARK_SECRET"]), flush=True)
-while os.path.exists(os.environ["HOLD"]):
+while os.path.exists(os.environ["NODE_HOLD"]):
     time.sleep(0.05)
 raise SystemExit(int(os.environ.get("CODE", 0)))
 """

@@ -100,7 +100,9 @@ class Machine(contextlib.ExitStack):
         self.home = home = Path(self.enter_context(tempfile.TemporaryDirectory(prefix="seamark-")))
         (home / "hold").touch()
         self.env = os.environ | dict.fromkeys(["XDG_RUNTIME_DIR", "XDG_STATE_HOME", "TMPDIR"], str(home))
-        self.env |= {"HOLD": str(home / "hold")} | ({"SEAMARK_SAVE_EVERY": every, **NO_HOST_WAIT} if every else {})
+        # A variable that differs between two jobs is an edit, unless its name says that it is a host's.
+        self.env |= {"NODE_HOLD": str(home / "hold")}
+        self.env |= {"SEAMARK_SAVE_EVERY": every, **NO_HOST_WAIT} if every else {}
         self.env |= {"XDG_CONFIG_HOME": str(home), **(pod or {"PET_STANDALONE": "1"})}
         self.command = [*prefix, *SEAMARK, "run", f"--nproc-per-node={ranks}", *mode, *options]
         self.command += ["--checkpoint-dir", location, *script]

@@ -33,9 +33,11 @@ def job(home, options, arguments, events=()):
     """Runs a job, and calls each event with it when it has reached the event's step. Returns its code and output."""
     (work := home / "work").mkdir(exist_ok=True)
     env = (
-        os.environ | dict.fromkeys(["XDG_RUNTIME_DIR", "XDG_STATE_HOME"], str(home)) | {"HOLD": str(home / "terminal")}
+        os.environ
+        | dict.fromkeys(["XDG_RUNTIME_DIR", "XDG_STATE_HOME"], str(home))
+        | {"NODE_HOLD": str(home / "terminal")}
     )
-    env["HOLD"] *= bool(events)
+    env["NODE_HOLD"] *= bool(events)
     command = [*SEAMARK, "run", "--standalone", "--nproc-per-node=2", "--auto-resume", *options, SCRIPT, *arguments]
     with (terminal := home / "terminal").open("w") as log:
         process = subprocess.Popen(command, cwd=work, env=env, stdout=log, stderr=log)

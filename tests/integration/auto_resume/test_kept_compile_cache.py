@@ -51,6 +51,6 @@ def test_a_new_machine_compiles_nothing_and_a_damaged_cache_only_costs_time(tmp_
 
     command = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1"]
     command += [f"--log-dir={tmp_path}/logs", "--nproc-per-node=2", SCRIPT]
-    variables = os.environ | {"CACHE": "first", "HOLD": "", "TMPDIR": str(tmp_path)}
+    variables = os.environ | {"CACHE": "first", "NODE_HOLD": "", "TMPDIR": str(tmp_path)}
     plain = subprocess.run(command, cwd=tmp_path, env=variables, check=True, capture_output=True, text=True)
     assert result == result_in(plain.stdout)

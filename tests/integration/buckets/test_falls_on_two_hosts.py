@@ -51,7 +51,6 @@ def test_new_machines_replay_the_run_with_its_files(tmp_path, bucket, s3, monkey
     script = tmp_path / "train.py"
     script.write_text(SCRIPT)
     plain = result_in(run_under_torchrun(tmp_path / "plain", script))
-    # The variable HOLD differs between machines. A script that reads it would count as another experiment.
     slow = tmp_path / "train.py.slow"
     slow.touch()
     with two_machines(tmp_path, bucket, script) as machines:

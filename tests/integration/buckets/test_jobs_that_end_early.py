@@ -23,7 +23,7 @@ def train():
     model(torch.ones(2)).sum().backward()
     optimizer.step()
     print("STEP", step, "", flush=True)
-    time.sleep(0.1 * os.path.exists(os.environ["HOLD"]))
+    time.sleep(0.1 * os.path.exists(os.environ["NODE_HOLD"]))
 """
 LOOP = "for step in range(400):\n    train()\n"
 SLOW_SETUP = ("--env", "SETUP=300")

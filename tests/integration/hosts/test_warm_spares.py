@@ -31,7 +31,7 @@ while not (HERE / "finish").exists():
 PACKAGES = {
     "common": "import os; os.environ.get('PYTHONPATH')",
     "by_rank": "import os; RANK = os.environ.get('RANK')",
-    "slow": "import os, time\nwhile os.path.exists(os.environ['HOLD']): time.sleep(0.05)",
+    "slow": "import os, time\nwhile os.path.exists(os.environ['NODE_HOLD']): time.sleep(0.05)",
 }
 
 
@@ -46,7 +46,7 @@ class Job:
         (home / "script.py").write_text(SCRIPT)
         options = ("--preload", "slow", "--max-restarts", "0", "--env", f"PYTHONPATH={site}", *more)
         self.run: Run = daemons.run(
-            home / "job", *options, "--env", f"HOLD={self.hold}", name=home.name, script=home / "script.py"
+            home / "job", *options, "--env", f"NODE_HOLD={self.hold}", name=home.name, script=home / "script.py"
         )
 
     def close(self) -> None:

@@ -18,7 +18,7 @@ SLOW_TO_END = """
 import os, signal, time
 signal.signal(signal.SIGTERM, lambda *_: print("ENDING", flush=True))
 print("HERE", flush=True)
-while os.path.exists(os.environ["HOLD"]):
+while os.path.exists(os.environ["NODE_HOLD"]):
     time.sleep(0.05)
 """
 

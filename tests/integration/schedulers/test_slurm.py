@@ -398,7 +398,7 @@ def test_srun_needs_no_option_and_a_requeued_job_resumes(slurm, tmp_path, monkey
     (hold := tmp_path / "hold").touch()
     (output := tmp_path / "output").touch()
     monkeypatch.setenv("EPOCHS", "4")
-    env = {"EPOCHS": "4", "HOLD": str(hold)}
+    env = {"EPOCHS": "4", "NODE_HOLD": str(hold)}
     env["PATH"] = f"{Path(sys.executable).parent}:{slurm.env['PATH']}"
     batch = ["--nodes=2", f"--chdir={tmp_path}", f"--output={output}", str(EXAMPLES / "schedulers/srun.sbatch")]
     job = str(slurm.submit(*batch, str(SCRIPT), **env))

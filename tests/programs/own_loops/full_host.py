@@ -1,7 +1,8 @@
 """``full_host.py``: 30 steps of DDP with 25 MB of replicated state, BatchNorm, and 2 MB of each rank's own features.
 
 The file ``$MARKS/copy-RANK`` or ``$MARKS/write-RANK`` makes that rank stand still in the middle of its next snapshot or
-share. It then renames the file to ``stands``, and writes its pid there. While ``$HOLD`` exists, step 25 does not end.
+share. It then renames the file to ``stands``, and writes its pid there.
+While ``$NODE_HOLD`` exists, step 25 does not end.
 """
 
 import hashlib
@@ -54,7 +55,7 @@ for step in range(30):
     sys.stdout.write(f"STEP {step} \n" * (dist.get_rank() == 0))
     sys.stdout.flush()
     time.sleep(0.3 * ("MARKS" in os.environ))
-    while step == 25 and os.path.exists(os.environ.get("HOLD", "")):
+    while step == 25 and os.path.exists(os.environ.get("NODE_HOLD", "")):
         time.sleep(0.05)
 if dist.get_rank() == 0:
     tensors = [*model.state_dict().values(), features]

@@ -1,4 +1,4 @@
-"""``many_ranks.py [RANKS PORT]``: 40 steps of DDP. While ``$HOLD`` exists, step 35 does not end.
+"""``many_ranks.py [RANKS PORT]``: 40 steps of DDP. While ``$NODE_HOLD`` exists, step 35 does not end.
 
 With arguments, it is the reference under plain Python. Its ranks are forked, so that they share torch's memory.
 """
@@ -28,8 +28,8 @@ def train():
         if dist.get_rank() == 0:
             limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
             print(f"STEP {step} of pid {os.getpid()} with {len(os.listdir('/proc/self/fd'))} of {limit}", flush=True)
-        time.sleep(0.5 * os.path.exists(os.environ.get("HOLD", "")))
-        while step == 35 and os.path.exists(os.environ.get("HOLD", "")):
+        time.sleep(0.5 * os.path.exists(os.environ.get("NODE_HOLD", "")))
+        while step == 35 and os.path.exists(os.environ.get("NODE_HOLD", "")):
             time.sleep(0.05)
     if dist.get_rank() == 0:
         weights = b"".join(weight.detach().numpy().tobytes() for weight in model.parameters())

@@ -1,4 +1,4 @@
-"""A Trainer that overfits, so that an early checkpoint is the best. It is slow while the file in ``HOLD`` exists."""
+"""A Trainer that overfits, so that an early checkpoint is the best. It is slow while ``$NODE_HOLD`` exists."""
 
 import os
 import time
@@ -21,7 +21,7 @@ class Net(torch.nn.Module):
 class Steps(transformers.TrainerCallback):
     def on_step_end(self, args, state, control, **_):
         print(f"STEP {state.global_step} of {os.getpid()}", flush=True)
-        time.sleep(0.3 * os.path.exists(os.environ.get("HOLD", "")))
+        time.sleep(0.3 * os.path.exists(os.environ.get("NODE_HOLD", "")))
 
 
 def rows(count, scale):

@@ -43,7 +43,7 @@ def optimizer_and_schedule(model):
 def before_step(step, optimizer):
     if dist.get_rank() == 0:
         print(f"STEP {step} {optimizer.param_groups[0]['lr']!r}", flush=True)
-    if os.path.exists(os.environ.get("HOLD", "")):
+    if os.path.exists(os.environ.get("NODE_HOLD", "")):
         time.sleep(0.2)
 
 

@@ -1,4 +1,4 @@
-"""Fine-tunes the upper layers of a pretrained encoder. Each step pauses while the file in ``HOLD`` exists."""
+"""Fine-tunes the upper layers of a pretrained encoder. Each step pauses while the file in ``NODE_HOLD`` exists."""
 
 import argparse
 import itertools
@@ -20,7 +20,7 @@ options = parser.parse_args()
 class Progress(transformers.TrainerCallback):
     def on_step_end(self, args, state, control, **_):
         print(f"STEP {state.global_step} of {os.getpid()}", flush=True)
-        time.sleep(options.pause * os.path.exists(os.environ.get("HOLD", "")))
+        time.sleep(options.pause * os.path.exists(os.environ.get("NODE_HOLD", "")))
 
     def on_log(self, args, state, control, logs, **_):
         losses = {name: value for name, value in logs.items() if name.endswith("loss")}

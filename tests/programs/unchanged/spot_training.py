@@ -1,4 +1,4 @@
-"""FSDP2 without Seamark. It trains slowly while the file in ``HOLD`` exists, so that a test can disturb it."""
+"""FSDP2 without Seamark. It trains slowly while the file in ``NODE_HOLD`` exists, so that a test can disturb it."""
 
 import hashlib
 import os
@@ -23,7 +23,7 @@ for epoch in range(int(os.environ["EPOCHS"])):
         optimizer.step()
         optimizer.zero_grad()
         print(f"STEP {(step := step + 1)} of {os.getpid()}", flush=True)
-        time.sleep(0.2 * os.path.exists(os.environ.get("HOLD", "")))
+        time.sleep(0.2 * os.path.exists(os.environ.get("NODE_HOLD", "")))
 weights = [weight.full_tensor().tolist() for weight in model.parameters()]
 print(f"RESULT {hashlib.md5(repr(weights).encode()).hexdigest()}", flush=True)
 dist.destroy_process_group()

@@ -1,4 +1,4 @@
-"""Trains a compiled model, slowly while the file that HOLD names exists, with its cache where CACHE says."""
+"""Trains a compiled model, slowly while the file that NODE_HOLD names exists, with its cache where CACHE says."""
 
 import hashlib
 import os
@@ -20,6 +20,6 @@ for step in range(1, 301):
     optimizer.zero_grad()
     # A variable that held the counters would be restored with the loop's state.
     print(f"STEP {step} GRAPHS {torch._dynamo.utils.counters['inductor']['fxgraph_cache_miss']}", flush=True)
-    time.sleep(0.3 * os.path.exists(os.environ["HOLD"]))
+    time.sleep(0.3 * os.path.exists(os.environ["NODE_HOLD"]))
 print("RESULT", hashlib.md5(model[0].weight.detach().numpy().tobytes()).hexdigest(), flush=True)
 dist.destroy_process_group()

@@ -1,4 +1,4 @@
-"""Writes outputs in several ways, beside files that are none. While HOLD exists, it is slow and does not end."""
+"""Writes outputs in several ways, beside files that are none. While NODE_HOLD exists, it is slow and does not end."""
 
 import hashlib
 import os
@@ -32,7 +32,7 @@ for step in range(1, 1_000):
         subprocess.run(unseen, shell=True, check=True)
     if rank == 0:
         print(f"STEP {step} ", flush=True)
-    if os.path.exists(os.environ.get("HOLD", "")):
+    if os.path.exists(os.environ.get("NODE_HOLD", "")):
         time.sleep(0.1)
     elif step >= int(os.environ["STEPS"]):
         break
