@@ -109,7 +109,6 @@ def test_a_later_run_goes_on_from_the_disk_with_an_edited_script(trial, tmp_path
     [
         ("for epoch in", "for turn in", "it was saved by the loop '__main__: for epoch'"),
         ("for step in", "for number in", "reaching the saved iteration of the inner loop '__main__: for step'"),
-        ("total = 0.0", "model.append(torch.nn.Linear(4, 4))\ntotal = 0.0", "it has no model.4.weight"),
     ],
 )
 def test_a_script_of_another_shape_is_told_how_to_begin_again(trial, tmp_path, script, old, new, message) -> None:
@@ -117,6 +116,18 @@ def test_a_script_of_another_shape_is_told_how_to_begin_again(trial, tmp_path, s
     script.write_text(SCRIPT.replace(old, new))
     assert trial(out, script) == ABORTED
     assert message in read(out)
+    assert "start again" in read(out)
+    assert list(directory.glob("loop-1/snapshot_*"))
+
+
+def test_a_model_of_another_shape_is_refused_even_if_the_user_accepts_it(trial, tmp_path: Path, script: Path) -> None:
+    directory = leave_on_disk(trial, out := tmp_path / "out", script)
+    script.write_text(SCRIPT.replace("total = 0.0", "model.append(torch.nn.Linear(4, 4))\ntotal = 0.0"))
+    assert trial(out, script) == ABORTED
+    assert "another experiment, because these differ: the settings of the layers" in read(out)
+    assert "--from-scratch" in read(out)
+    assert trial(out, script, variables={"SEAMARK_ACCEPT_DIFFERENCE": "1"}) == ABORTED
+    assert "it has no model.4.weight" in read(out)
     assert "start again" in read(out)
     assert list(directory.glob("loop-1/snapshot_*"))
 
@@ -402,9 +413,22 @@ def test_a_new_object_that_shares_its_attributes_still_does(trial, tmp_path: Pat
     check_same_after_kill(trial, tmp_path, script, 13)
 
 
+WITH_DILL = """\
+import dill, marshal, types, zlib
+
+# The reducer of dill 0.4.1 reads co_lnotab, which Python 3.15 lacks. Version 2 of marshal ignores reference counts.
+@dill.register(types.CodeType)
+def save_code(pickler, code):
+    pickler.save_reduce(marshal.loads, (marshal.dumps(code, 2),), obj=code)
+
+def prepare(rows):
+    for row in rows:
+        row.sort()
+"""
+
+
 def test_dill_pickles_a_function_as_without_the_flag(trial, tmp_path: Path, script: Path) -> None:
-    function = "import dill, zlib\ndef prepare(rows):\n    for row in rows:\n        row.sort()\n"
-    script.write_text(function + SCRIPT.replace("total)", "zlib.crc32(dill.dumps(prepare, recurse=True)))"))
+    script.write_text(WITH_DILL + SCRIPT.replace("total)", "zlib.crc32(dill.dumps(prepare, recurse=True)))"))
     check_same_after_kill(trial, tmp_path, script, 13)
 
 
