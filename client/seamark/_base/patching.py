@@ -96,8 +96,12 @@ class _Replacement(functools.partial[Any]):
     """
 
     def __get__(self, instance: object, owner: type | None = None) -> Callable[..., Any]:
-        binds = instance is not None and isinstance(inspect.unwrap(self), FunctionType)
-        return MethodType(self, instance) if binds else self
+        # The original decides, because not only Python's functions bind: those of Cython do too.
+        original = vars(self)["__wrapped__"]
+        if instance is None or not hasattr(type(original), "__get__"):
+            return self
+        found = type(original).__get__(original, instance, owner)
+        return MethodType(self, instance) if getattr(found, "__self__", None) is instance else self
 
     @property
     def __signature__(self) -> inspect.Signature:

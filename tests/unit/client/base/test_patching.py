@@ -10,6 +10,7 @@ import textwrap
 from pathlib import Path
 from types import ModuleType
 
+import numpy as np
 import pytest
 
 from seamark._base.patching import after_call, before_call, patch, patch_all
@@ -88,7 +89,9 @@ def test_a_lazy_module_stays_unloaded(
     before_call(modules[0], "scale", print)
 
 
-@pytest.mark.parametrize(("module", "name"), [(os, "getlogin"), (os, "utime"), (textwrap, "shorten")])
+@pytest.mark.parametrize(
+    ("module", "name"), [(os, "getlogin"), (os, "utime"), (textwrap, "shorten"), (np.random, "default_rng")]
+)
 def test_a_replacement_binds_and_pickles_like_the_original(module: ModuleType, name: str) -> None:
     def looks() -> tuple[object, ...]:
         function = getattr(module, name)
