@@ -240,7 +240,7 @@ REGISTERED = (
     Patch("os.environ", "_auto/install/launched_programs.py", When.CHILD,
           "Unset `OMP_NUM_THREADS` if Seamark chose the value, so that the launcher can choose its own."),
     Patch("sys.excepthook", "_auto/install/script.py", When.AUTO, "Hide Seamark's frames in tracebacks."),
-    Patch("sys.excepthook", "_worker/calls/unwrapped_loops.py", When.SNAPSHOTS,
+    Patch("sys.excepthook", "_worker/errors/peer_errors.py", When.SNAPSHOTS,
           "Hold back a communication error that another rank's failure has caused."),
     Patch("logging.Logger.propagate", "_auto/install/process.py", When.AUTO,
           "Keep the messages of the `seamark` logger out of the script's logs."),

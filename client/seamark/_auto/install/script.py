@@ -15,6 +15,7 @@ from seamark._auto.run.script_run import ScriptRun, current_run, open_run
 from seamark._base.environment import COMMAND, STARTUP_DIRECTORY, WORKER
 from seamark._base.patching import patch
 from seamark._base.user_code import SEAMARK
+from seamark._worker.errors.peer_errors import hold_back_errors_about_peers
 from seamark._worker.host import launched
 from seamark._worker.outage_report import report_if_outage
 
@@ -48,6 +49,9 @@ def running_script(command: Sequence[str]) -> Iterator[None]:
             if isinstance(error, FileNotFoundError | AssertionError | ValueError):
                 run.show_missed_checkpoints()
             _hide_own_frames()
+            if WORKER in os.environ:
+                # A rank may lose its peer in the setup already, before any loop has asked for this.
+                hold_back_errors_about_peers()
             # A script may go on after one of its helper programs has failed.
             if run.trainings or run.saved or COMMAND in os.environ or not launched.is_below_launcher():
                 _report_if_outage(run, error)

@@ -15,6 +15,7 @@ from seamark._base.environment import GENERATION, INCARNATION
 from seamark._worker.activity.canaries import worker_page
 from seamark._worker.calls.call import Call
 from seamark._worker.connection.notices import tell_user
+from seamark._worker.errors.peer_errors import hold_back_errors_about_peers
 from seamark._worker.host import launched
 from seamark._worker.stops import preemption
 from seamark._worker.stops.interrupt import Interrupter
@@ -82,8 +83,8 @@ def current_call() -> Call:
     call = _process.running[-1] if _process.running else _process.whole
     assert call is not None
     worker_page(os.environ.get(INCARNATION, "")).tracked = True
-    if isinstance(call, UnwrappedCall) and (loops := _unwrapped_loops(call)):
-        loops.hold_back_errors_about_peers()
+    if isinstance(call, UnwrappedCall) and _unwrapped_loops(call):
+        hold_back_errors_about_peers()
     return call
 
 

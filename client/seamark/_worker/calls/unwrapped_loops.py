@@ -9,12 +9,10 @@ from __future__ import annotations
 
 import math
 import os
-import sys
 import threading
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
-from types import TracebackType
 
 from seamark._base.environment import PLAIN_LOOP_ROUTE, WorkerEnvironment
 from seamark._base.timers import next_beat
@@ -23,17 +21,11 @@ from seamark._protocol.sockets import check_address
 from seamark._worker.activity.progress import ProgressPage
 from seamark._worker.calls.call import Call
 from seamark._worker.connection.agent_client import AgentClient, Outbox
-from seamark._worker.errors.error_report import is_communication_error
 from seamark._worker.hangs.signs_of_life import Signs, interval
 from seamark._worker.hangs.stacks import StacksOnSignal, explain, log_crashes
 from seamark._worker.hangs.stall_observer import StallObserver
 from seamark._worker.hangs.stall_timeouts import StallSettings
 from seamark._worker.host import launched
-from seamark._worker.stops import preemption
-
-PEER_PATIENCE = 2.0
-"""Seconds by which a rank delays an error that merely reports a lost peer."""
-POLL_INTERVAL = 0.01
 
 
 class UnwrappedLoops:
@@ -49,7 +41,6 @@ class UnwrappedLoops:
         self._open: set[object] = set()
         self._outbox = Outbox()
         self._reported = Stamps()
-        self._holds_back = False
         self._signs = Signs(page)
         self._stacks = StacksOnSignal(page)
         log_crashes()
@@ -83,28 +74,6 @@ class UnwrappedLoops:
         if self._reported.first_step < 0 and stamps != self._reported:
             self._reported = stamps
             self._outbox.post(self._timeline(stamps))
-
-    def hold_back_errors_about_peers(self) -> None:
-        """Installs an excepthook that delays the exit after an error such as "connection closed by peer".
-
-        The rank that has caused it is then reported first, and the restart ends this one before it prints a traceback
-        that would only mislead. If no restart comes, the error is a cause of its own, and is printed.
-        """
-        if self._holds_back:
-            return
-        self._holds_back = True
-        print_error, pid = sys.excepthook, os.getpid()
-
-        def excepthook(kind: type[BaseException], error: BaseException, frames: TracebackType | None) -> None:
-            if os.getpid() == pid and is_communication_error(error):
-                deadline = time.monotonic() + PEER_PATIENCE
-                while time.monotonic() < deadline:
-                    if preemption.has_sigterm():
-                        return
-                    time.sleep(POLL_INTERVAL)
-            print_error(kind, error, frames)
-
-        sys.excepthook = excepthook
 
     def _timeline(self, stamps: Stamps, whereabouts: Whereabouts | None = None) -> Timeline:
         who = self._worker
