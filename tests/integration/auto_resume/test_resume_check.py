@@ -23,7 +23,9 @@ EVIDENCE = {
 def drill(home: Path, name: str, part: str) -> str:
     adapter = ADAPTERS[name]
     command = [SCRIPTS / "without_a_part.py", part, *adapter.command]
-    adapter = adapter._replace(command=command, options=(*adapter.options, "--drill", "--accept-difference"))
+    # Ranks at different positions have different numbers of batches left, so only a fall lets that run end.
+    accepts = () if part == "position" else ("--accept-difference",)
+    adapter = adapter._replace(command=command, options=(*adapter.options, "--drill", *accepts))
     return run_job(home, adapter, home / "out", "none")
 
 
@@ -36,7 +38,8 @@ def without_gpus(monkeypatch) -> None:
 @pytest.mark.parametrize("name", ["custom", "transformers", "lightning"])
 def test_a_dropped_part_is_found(tmp_path: Path, name: str, part: str) -> None:
     terminal = drill(tmp_path, name, part)
-    difference = re.search(r"warning: the resumed run differs from step \d+ on, on rank 1: (.*?)\. [A-Z]", terminal)
+    start = "falls back to a replay from step 0, because" if part == "position" else "warning:"
+    difference = re.search(rf"{start} the resumed run differs from step \d+ on, on rank 1: (.*?)\. [A-Z]", terminal)
     assert difference, terminal
     assert EVIDENCE[part] in difference[1]
 
