@@ -113,6 +113,8 @@ class ResumableRun:
         """The latest step that needs no further snapshot."""
         self._newest_step = 0
         """The step of the newest state that `restore` has kept. After a fall, the run begins before it."""
+        self._keeps_later_states = False
+        """Whether the checkpoints after that state have to stay for now, because the resume may still be refused."""
         self.has_snapshot_in_memory = False
         self._disk: DiskStorage | None = None
         self._memory_storage: MemoryStorage | None = None
@@ -324,13 +326,17 @@ class ResumableRun:
 
         Returns the next step before which it has work besides that.
         """
-        if self._disk and self._disk.has_gone_back:
-            with explained():
-                self._disk.confirm_rollback(self._newest_step)
+        if not self._keeps_later_states:
+            self._confirm_rollback()
         self.guard.before_step(self.step)
         self.is_in_step = True
         self.updates_before = UPDATES.count
         return self.guard.next_step(self.step)
+
+    def _confirm_rollback(self) -> None:
+        if self._disk and self._disk.has_gone_back:
+            with explained():
+                self._disk.confirm_rollback(self._newest_step)
 
     def count_step(self, state: LoopState) -> None:
         """Counts the step in progress as complete, if there is one. The script may have left it with ``break``."""

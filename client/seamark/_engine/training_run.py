@@ -83,6 +83,7 @@ class TrainingRun(ResumableRun):
         if newest and (earlier := self._go_back_for_edit(newest, state, loaded_step)):
             newest = earlier
             self._newest_step = earlier.step
+            self._keeps_later_states = True
         is_asked_for = self._disk is not None and self._disk.has_gone_back and self._disk.wanted_step is not None
         # A framework's checkpoint that is newer takes the place of the state.
         usable = newest if newest and newest.step >= loaded_step else None
@@ -259,6 +260,8 @@ class TrainingRun(ResumableRun):
         """Ends a provisional resume before the loop's final state is saved, which then has to be the newest one."""
         if self.conclude_check and (conclude := self.conclude_check()):
             conclude()
+        if self._keeps_later_states:
+            self._confirm_rollback()
         if not self.descent.is_behind:
             return
         # With noisy kernels, a replay may stop early at another step than the first pass.
@@ -355,6 +358,8 @@ class TrainingRun(ResumableRun):
         state.pacing = self._pacing.for_next_job
         state.concession = tuple(given) if (given := self._memory.budget.concession) != Concession() else ()
         vote = self._last_vote()
+        if self._keeps_later_states and not self.descent.is_provisional:
+            self._confirm_rollback()
         accumulates = not state.gradients.has_updated
         is_hidden = state.is_mid_step or _is_in_doubt()
         if vote.leaves:

@@ -24,6 +24,9 @@ for step in range(40):
     rows = torch.randn(6, 3)
     # step
     print(step, file=log)
+    with open("weights.csv", "a") as table:
+        table.write(f"{{step}},{{model[0].weight.norm().item()}}\\n")
+    Path(f"weights-{{step}}.txt").write_text(str(model[0].weight.tolist()))
 finish(model)
 """
 BACKWARD = "model(rows).square().mean().backward()"
@@ -69,8 +72,14 @@ def end_first_job(trial, home, script, kind, ending, **options):
 
 
 def assert_equals_plain(home):
-    for name in ("result", "steps.log"):
+    assert not list(home.glob("*.before-step-*"))
+    for name in ("result", "steps.log", "weights.csv", *(f"weights-{step}.txt" for step in range(40))):
         assert read(home, name) == read(home.with_name("plain"), name)
+
+
+def saved_steps(home):
+    names = (path.name for path in home.glob("_seamark-*/loop-1/**/*"))
+    return {int(found[1]) for name in names if (found := re.match(r"(?:snapshot|step)_(\d+)", name))}
 
 
 def resumed_step(home):
@@ -93,13 +102,17 @@ def test_an_edit_that_acts_from_the_update_on_is_refused(trial, script, tmp_path
     home = tmp_path / "run"
     end_first_job(trial, home, script, kind, ending, rare=rare)
     original = script.read_text()
+    steps = saved_steps(home)
     script.write_text(original.replace("0.25", "0.125"))
     for _ in range(2):
         assert trial(home, script) == ABORTED, read(home)
         assert trial(home, script, ends_job=True) == 0
     assert "after a change of" in read(home)
+    assert saved_steps(home) == steps
     script.write_text(original)
+    (home / "terminal").unlink()
     assert trial(home, script) == 0, read(home)
+    assert resumed_step(home) == max(steps)
     assert_equals_plain(home)
 
 

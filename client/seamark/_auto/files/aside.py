@@ -116,6 +116,12 @@ class Aside:
         found = ((self._record.absolute(each.path), each) for each in (self._pieces() if wanted else ()))
         return {path: piece for path, piece in found if piece.is_waiting and path in wanted}
 
+    def taken_since(self, snapshot_at: float) -> list[Piece]:
+        """Returns what this rank has taken after a snapshot, to resume from an earlier step. The oldest comes first."""
+        own = (each for each in self._pieces() if each.rank == self._record.rank and not each.is_waiting)
+        later = (each for each in own if each.at > snapshot_at and each.step < self.step)
+        return sorted(later, key=lambda each: each.at)
+
     def file_of(self, piece: Piece) -> Path:
         """Returns the file that has the bytes of a piece."""
         return Path(self._record.absolute(piece.kept))
@@ -159,7 +165,7 @@ class Aside:
                     continue
                 may_go = not piece.is_waiting and not piece.is_foreign
                 if may_go and is_written_again(self.file_of(piece).stat().st_size, self._written(piece)):
-                    self.drop(piece)
+                    self._drop_unless_needed(piece, is_end=is_end)
                 elif is_end:
                     left.append(shown_path(self.put_beside(piece)))
         if left:
@@ -167,6 +173,13 @@ class Aside:
                 f"a resume has taken output away that the run has not written again. It is kept as {some(left, ', ')}",
                 tuple(left),
             )
+
+    def _drop_unless_needed(self, piece: Piece, *, is_end: bool) -> None:
+        if is_end or piece.step != self.step:
+            self.drop(piece)
+        else:
+            # The run has not come past this step for good, so a later state may still need the bytes.
+            self._cuts.setdefault(self._record.absolute(piece.path), []).append(piece)
 
     # --- the pieces ----------------------------------------------------------------------------------------
 

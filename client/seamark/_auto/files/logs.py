@@ -27,6 +27,7 @@ from seamark._auto.files.parent_files import ParentFiles
 from seamark._auto.phases import ScriptPosition
 from seamark._auto.record.events import Marked, RunRecord
 from seamark._auto.record.names import checksum
+from seamark._auto.record.pieces import Piece
 from seamark._base.shown_paths import shown_path
 from seamark._worker.connection.notices import some, tell_user
 
@@ -239,6 +240,38 @@ class Logs:
         for path in self._open_paths():
             with contextlib.suppress(OSError, ValueError):
                 self._flush(path)
+
+    def give_back(self, saved: Mapping[str, int], ends: Mapping[str, int], snapshot_at: float) -> None:
+        """Restores the lines of a snapshot that a resume from an earlier one has cut off. Call it before `resume`.
+
+        That resume may have been refused for an edit, and have written other lines in their place.
+        """
+        missing = saved.keys() & ends.keys()
+        for piece in self._aside.taken_since(snapshot_at):
+            with contextlib.suppress(OSError, ValueError):
+                if piece.path in missing and self._put_back(piece, saved[piece.path], ends[piece.path]):
+                    missing.remove(piece.path)
+
+    def _put_back(self, piece: Piece, size: int, end: int) -> bool:
+        """Fills a log up to ``size`` bytes from ``piece``, if it then has the checksum ``end``. Returns if it did."""
+        path = self._record.absolute(piece.path)
+        if piece.start >= size:
+            return False
+        with self._aside.file_of(piece).open("rb") as kept:
+            lines = kept.read(size - piece.start)
+        before = _bytes_before(path, piece.start) if piece.start else b""
+        if zlib.crc32((before + lines)[-END_BYTES:]) != end:
+            return False
+        if os.path.exists(path):
+            self._flush(path)
+            self._cut_back(path, piece.start)
+        with io.FileIO(path, "a") as raw, io.BufferedWriter(raw) as file:
+            # Another writer's lines may have prevented the cut.
+            if file.tell() != piece.start:
+                return False
+            self._tails.before_write(path, piece.start, len(lines))
+            file.write(lines)
+        return True
 
     def resume(
         self, saved: Mapping[str, int], ends: Mapping[str, int], snapshot_at: float, *, is_of_parent: bool = False
@@ -528,6 +561,11 @@ def _is_rotated(path: str) -> bool:
 
 def _end_of(path: str, size: int) -> int | None:
     """Returns a checksum of the last of a file's first ``size`` bytes, or None if it can't be read."""
-    with contextlib.suppress(OSError), io.FileIO(path) as file:
-        return zlib.crc32(os.pread(file.fileno(), min(size, END_BYTES), max(size - END_BYTES, 0)))
+    with contextlib.suppress(OSError):
+        return zlib.crc32(_bytes_before(path, size))
     return None
+
+
+def _bytes_before(path: str, offset: int) -> bytes:
+    with io.FileIO(path) as file:
+        return os.pread(file.fileno(), min(offset, END_BYTES), max(offset - END_BYTES, 0))

@@ -219,8 +219,10 @@ class Outputs:
                 f"{some(lost, ', ')} disappeared while the setup code ran again on resume: Seamark can't intercept "
                 "external commands such as rm"
             )
-        self.aside.settle(is_end=False)
         self.aside.step = step
+        if not is_of_parent:
+            self.logs.give_back(saved.get("logs", {}), saved.get("log_ends", {}), snapshot_at)
+        self.aside.settle(is_end=False)
         self.end_replay()
         self._rotation.remove_again(snapshot_at, self.position.stage)
         later = self.series.recall_later(snapshot_at or math.inf, saved.get("latest_files", ()))
