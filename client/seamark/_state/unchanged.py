@@ -109,6 +109,7 @@ class UnchangedTensors:
                 found = self._checksums.get((entry, name)) or content_of(tensor).checksum
                 if found == checksums[name] or is_other_shard:
                     continue
+                SUSPECTS.has_other_frozen = True
                 shown = f"{entry.removesuffix(BUFFERS)}.{name}"
                 sketch = own.get("unchanged_sketches", {}).get(entry, {}).get(name, b"")
                 if leave_out.left_out().covers(shown):

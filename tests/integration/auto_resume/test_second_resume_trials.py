@@ -106,8 +106,10 @@ def stop_and_edit(trial, out: Path, script: Path, old: str, new: str) -> None:
 STOPS = "if step == 5: os.kill(os.getpid(), signal.SIGTERM)"
 
 
-@pytest.mark.parametrize("scale", ["1.0005", "1.000002"])
-@pytest.mark.parametrize(("restarts_freely", "codes"), [(False, [ABORTED]), (True, [RESTARTS, ABORTED])])
+@pytest.mark.parametrize(
+    ("scale", "restarts_freely", "codes"),
+    [("1.0005", False, [ABORTED]), ("1.0005", True, [RESTARTS, ABORTED]), ("1.000002", True, [RESTARTS, ABORTED])],
+)
 def test_an_edit_that_changes_the_loss_slightly_stops_the_job(trial, out, script, restarts_freely, codes, scale):
     write(script, scale="1.0000", end=STOPS)
     stop_and_edit(trial, out, script, "1.0000", scale)
@@ -202,6 +204,16 @@ def test_a_noisy_run_continues_after_a_new_comment(trial, out, script):
     write(script, scale=SURE_NOISE, end=STOPS)
     stop_and_edit(trial, out, script, "finish(model)", "finish(model)  # done")
     assert [trial(out, script, restarts_freely=True) for _ in range(2)] == [RESTARTS, 0], read(out)
+
+
+@pytest.mark.parametrize("edit", [("finish(model)", "finish(model)  # done"), ("range(16)", "range(24)")])
+@pytest.mark.parametrize(("restarts_freely", "codes"), [(False, [0]), (True, [RESTARTS, 0])])
+def test_noise_in_the_last_bits_stops_no_harmless_edit(trial, out, script, restarts_freely, codes, edit):
+    # Each start rounds in another way, because the trial's log has grown.
+    write(script, scale="(1 + os.path.getsize('moments') * is_cold / 2**22)", end=STOPS)
+    stop_and_edit(trial, out, script, *edit)
+    assert [trial(out, script, restarts_freely=restarts_freely) for _ in codes] == codes, read(out)
+    assert restarts_freely or "losses within" in read(out)
 
 
 @pytest.mark.parametrize(

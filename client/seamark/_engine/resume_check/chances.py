@@ -33,6 +33,7 @@ class Circumstances(NamedTuple):
         presumes_determinism: whether to judge as if the kernels were known to repeat each bit, also on a GPU.
         is_edited: whether the user has changed the script or its variables since the first pass.
         has_compiled: whether the process uses ``torch.compile``, whose kernels depend on the shapes that it has met.
+        has_other_frozen: as in ``Suspects``.
     """
 
     simulators: tuple[str, ...] = ()
@@ -44,6 +45,7 @@ class Circumstances(NamedTuple):
     presumes_determinism: bool = False
     is_edited: bool = False
     has_compiled: bool = False
+    has_other_frozen: bool = False
 
 
 def first_chance(first: Records, again: Records, resumed_from: int, known: Circumstances) -> Chance:

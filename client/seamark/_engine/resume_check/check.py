@@ -188,12 +188,16 @@ class ResumeChecker:
         usual = {rank: each[0] for rank, each in findings.items()}
         strict = {rank: each[1] for rank, each in findings.items()}
         resume = self._ranks, self._resumed_from, self._source, self._descent.edits
-        return verdict_of(usual, *resume), doubt_of(strict, *resume), shown_determinism(usual, self._resumed_from)
+        doubt = doubt_of(strict, *resume, was_deterministic=self._known.was_deterministic)
+        return verdict_of(usual, *resume), doubt, shown_determinism(usual, self._resumed_from)
 
     def _fall_if_wrong(self, verdict: ResumeVerdict, doubt: Doubt, *, is_together: bool) -> None:
         # Ctrl-C may have cut a step short, and the user has asked for another batch size.
         if not self._descent.can_fall or is_job_interrupted() or RESIZING.sizes:
             return
+        if verdict.outcome == DIFFERS or doubt.difference:
+            # The process may end next, and a write that is cut off leaves no trace beside the checkpoints.
+            self._wait_for_writer()
         if verdict.outcome != DIFFERS:
             verdict = self._descent.settle(verdict, doubt, is_together=is_together)
         if verdict.outcome == DIFFERS:

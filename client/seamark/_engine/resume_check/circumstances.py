@@ -57,7 +57,12 @@ def circumstances_of(state: TrackedState, *, was_deterministic: bool) -> Circums
 
 def with_suspects(known: Circumstances) -> Circumstances:
     """Adds what the restore and the steps since then have found. Any thread may call it."""
-    return known._replace(simulators=SUSPECTS.simulators, unseeded=SUSPECTS.unseeded, has_compiled=has_compiled())
+    return known._replace(
+        simulators=SUSPECTS.simulators,
+        unseeded=SUSPECTS.unseeded,
+        has_compiled=has_compiled(),
+        has_other_frozen=SUSPECTS.has_other_frozen,
+    )
 
 
 def _has_inner_dropout(module: torch.nn.Module) -> bool:

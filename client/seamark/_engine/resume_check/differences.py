@@ -37,7 +37,7 @@ class StepJudge:
             resumed_from,
             was_deterministic=known.was_deterministic,
             presumes_determinism=known.presumes_determinism,
-            is_eager_edit=known.is_edited and not known.has_compiled,
+            suspects_edit=known.is_edited and not (known.has_compiled or known.has_other_frozen),
         )
         self._is_unseeded = bool(known.unseeded)
         self._is_edited = known.is_edited

@@ -30,7 +30,7 @@ class Doubt(NamedTuple):
     Attributes:
         difference: the verdict in that case, if it is ``differs``.
         is_rarely_noise: whether that difference is one of a loss or of an update on a CPU, or a clear one of the
-            gradients' norm.
+            gradients' norm. Last bits count only in a run that has shown itself deterministic.
         bits: empty if other kernels than those of the first pass may have computed them.
     """
 
@@ -40,9 +40,15 @@ class Doubt(NamedTuple):
 
 
 def doubt_of(
-    findings: Mapping[int, Finding], ranks: int, resumed_from: int, source: str, edits: Sequence[str]
+    findings: Mapping[int, Finding],
+    ranks: int,
+    resumed_from: int,
+    source: str,
+    edits: Sequence[str],
+    *,
+    was_deterministic: bool,
 ) -> Doubt:
-    """Combines findings that presume a deterministic run. The other arguments are as in `verdict_of`."""
+    """Combines findings that presume a deterministic run. Arguments are as in `verdict_of` and ``Circumstances``."""
     pairs = [pair for _, finding in sorted(findings.items()) for pair in finding.pairs]
     if any(is_other(MACHINE, before, now) for before, now in pairs):
         return Doubt()
@@ -56,7 +62,9 @@ def doubt_of(
             bits[name] = zlib.crc32(repr(value).encode(), bits.get(name, 0))
     verdict = verdict_of(findings, ranks, resumed_from, source, edits)
     _, proofs = first_proofs(findings) or (0, [])
-    telling = (Subject.LOSS,) if on_gpu else (Subject.LOSS, Subject.UPDATE)
+    telling = {Subject.LOSS} if on_gpu else {Subject.LOSS, Subject.UPDATE}
+    if was_deterministic:
+        telling.add(Subject.LAST_BITS)
     is_rarely_noise = any(each.subject in telling for each in proofs) or any(
         _has_other_norm(before, now) for before, now in pairs if now.step == verdict.differs_at
     )

@@ -29,6 +29,8 @@ class Subject(enum.Enum):
 
     LOSS = enum.auto()
     GRADIENTS = enum.auto()
+    LAST_BITS = enum.auto()
+    """Those of a loss or of gradients before the first update. An edit may change no more."""
     UPDATE = enum.auto()
     """What a step has made of the same weights, or of their copies."""
     DRAW = enum.auto()

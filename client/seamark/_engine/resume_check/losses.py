@@ -35,7 +35,7 @@ class LossJudge:
         first: the records of the first pass. They show how much the loss varies.
         was_deterministic: whether an earlier resume has shown the run to be deterministic.
         presumes_determinism: as in ``Circumstances``.
-        is_eager_edit: whether the script was edited, and does not use ``torch.compile``.
+        suspects_edit: whether only an edit or noise can have changed the last bits of the first step on a CPU.
 
     Attributes:
         noisy_at: the first step with other bits; infinite if there is none.
@@ -49,13 +49,13 @@ class LossJudge:
         *,
         was_deterministic: bool,
         presumes_determinism: bool,
-        is_eager_edit: bool,
+        suspects_edit: bool,
     ) -> None:
         self._first = first
         self._next_step = resumed_from
         self._was_deterministic = was_deterministic or presumes_determinism
         self._presumes_determinism = presumes_determinism
-        self._is_eager_edit = is_eager_edit
+        self._suspects_edit = suspects_edit
         self._has_gradients = False
         self._is_on_other_machine = False
         self._equal_steps = 0
@@ -103,17 +103,18 @@ class LossJudge:
             is_early = number < early
             tolerance = self._tolerance(before, number, is_early=is_early)
             allows_for_noise = is_early and not self._has_same_kernels(before)
+            counts_each_bit = is_early and self._counts_each_bit(before)
             self.note_noise(now.step)
             if tolerance is not None and not (math.isfinite(old) and abs(new - old) <= tolerance):
                 proof = Proof.UNLESS_CHANCE if allows_for_noise else Proof.IF_DETERMINISTIC
                 yield Difference(now.step, f"loss {both(new, old)}", Subject.LOSS, proof)
+            elif counts_each_bit:
+                yield Difference(now.step, f"loss {both(new, old)}", Subject.LAST_BITS, Proof.IF_DETERMINISTIC)
 
     def _tolerance(self, record: StepRecord, number: int, *, is_early: bool) -> float | None:
         """Returns by how much a loss may differ, or None if noise can explain any difference."""
         if not (is_early or self.is_deterministic):
             return None
-        if is_early and self._counts_each_bit(record):
-            return 0.0
         size = abs(record.losses[number])
         last_bits = max(size * LAST_BITS_ON_GPU, ZERO) if record.on_gpu else size * LAST_BITS_ON_CPU
         least = max(last_bits, 4 * record.precision * size)
@@ -127,9 +128,10 @@ class LossJudge:
     def _counts_each_bit(self, record: StepRecord) -> bool:
         """Returns whether a value from before the first update has no tolerance.
 
-        A normalization can shrink the effect of an edit on the loss to its last bits.
+        A normalization can shrink the effect of an edit on the loss to its last bits. Noise may be rare, so these only
+        raise a doubt, even in a run that has shown itself deterministic.
         """
-        return self._is_eager_edit and self._was_deterministic and self.is_deterministic and not record.on_gpu
+        return self._suspects_edit and self._presumes_determinism and self.is_deterministic and not record.on_gpu
 
     def _has_same_kernels(self, record: StepRecord) -> bool:
         # On a GPU, each process may choose its kernels by timing them.
@@ -151,7 +153,7 @@ class LossJudge:
             text = f"gradients {new / old:.4g} times as large as before"
             yield Difference(now.step, text, Subject.GRADIENTS, Proof.IF_DETERMINISTIC)
         elif counts_each_bit and not self.updates:
-            yield Difference(now.step, "other gradients", Subject.GRADIENTS, Proof.IF_DETERMINISTIC)
+            yield Difference(now.step, "other gradients", Subject.LAST_BITS, Proof.IF_DETERMINISTIC)
 
 
 def is_other(name: str, before: StepRecord, now: StepRecord) -> bool:

@@ -19,6 +19,7 @@ class Suspects:
         simulators: environments whose state is in compiled code or another process. They are stored in the trace too.
         unseeded: the loaders and calls that have drawn without a seed since the latest restore.
         is_other_machine: whether the state is from a machine that may compute a batch with other last bits.
+        has_other_frozen: whether the latest restore has accepted other values of a frozen tensor.
     """
 
     def __init__(self) -> None:
@@ -27,11 +28,13 @@ class Suspects:
         self.simulators: tuple[str, ...] = ()
         self.unseeded: tuple[str, ...] = ()
         self.is_other_machine = False
+        self.has_other_frozen = False
 
     def forget_restore(self) -> None:
         """Drops what the latest restore has found, before another one begins."""
         self.lost = self.unseeded = ()
         self.is_other_machine = False
+        self.has_other_frozen = False
 
     def add_possible(self, names: Iterable[str], reason: str) -> None:
         """Adds objects that may matter, before or after a failure. Only the log gets the ``reason``."""

@@ -535,16 +535,21 @@ def test_after_an_edit_a_deterministic_step_must_make_the_same_of_the_same_weigh
 
 @pytest.mark.parametrize("again", [with_errors(one_whole_step(), {RESUMED: 4e-7}), one_whole_step(gradients=8)])
 @pytest.mark.parametrize(
-    ("known", "outcome"),
+    ("known", "is_doubted", "is_rarely_noise"),
     [
-        (Circumstances(is_edited=True, was_deterministic=True), "differs"),
-        (Circumstances(is_edited=True, was_deterministic=True, has_compiled=True), "close"),
-        (Circumstances(is_edited=True), "close"),
-        (Circumstances(was_deterministic=True), "close"),
+        (Circumstances(is_edited=True, was_deterministic=True), True, True),
+        (Circumstances(is_edited=True, was_deterministic=True, has_compiled=True), False, False),
+        (Circumstances(is_edited=True, was_deterministic=True, has_other_frozen=True), False, False),
+        (Circumstances(is_edited=True), True, False),
+        (Circumstances(was_deterministic=True), False, False),
     ],
 )
-def test_after_an_edit_each_bit_of_a_deterministic_first_step_counts(again, known, outcome):
-    assert verdict(one_whole_step(), again, known).outcome == outcome
+def test_after_an_edit_each_bit_of_the_first_step_raises_a_doubt(again, known, is_doubted, is_rarely_noise):
+    assert verdict(one_whole_step(), again, known).outcome == "close"
+    finding = compare(one_whole_step(), again, RESUMED, known._replace(presumes_determinism=True))
+    edits = ["model.py"] * known.is_edited
+    doubt = doubt_of({0: finding}, 1, RESUMED, "disk", edits, was_deterministic=known.was_deterministic)
+    assert (doubt.difference is not None, doubt.is_rarely_noise) == (is_doubted, is_rarely_noise)
 
 
 @pytest.mark.parametrize(("machine", "is_doubted"), [(1, True), (2, False)])
@@ -552,7 +557,7 @@ def test_other_last_bits_after_an_edit_need_a_second_resume_on_the_same_machine(
     first = changed(first_pass(), RESUMED, digests={MACHINE: 1})
     again = changed(with_errors(first, {RESUMED: 4e-7}), RESUMED, digests={MACHINE: machine})
     finding = compare(first, again, RESUMED, Circumstances(is_edited=True, presumes_determinism=True))
-    doubt = doubt_of({0: finding._replace(lost=("cache",))}, 1, RESUMED, "disk", ["model.py"])
+    doubt = doubt_of({0: finding._replace(lost=("cache",))}, 1, RESUMED, "disk", ["model.py"], was_deterministic=False)
     assert (doubt.difference is not None) == is_doubted
 
 
