@@ -107,8 +107,9 @@ def test_a_state_that_lacks_a_rank_gives_way_to_the_scripts_checkpoint(tmp_path:
             reach(run, 14)
             run.process.terminate()
             assert run.finish() == 143, run.text()
-        (second,) = disk.view.glob("*/loop-1/*/rank-1.*")
-        second.unlink()
+        # The snapshot before the newest one may be saved too.
+        for share in list(disk.view.glob("*/loop-1/*/rank-1.*")):
+            share.unlink()
         hold.unlink()
         with training(tmp_path, disk, "never", ranks=2) as run:
             assert run.finish(200) == 0, run.text()

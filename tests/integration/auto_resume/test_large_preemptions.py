@@ -49,7 +49,7 @@ def test_sigterm_loses_no_step_and_writes_its_state_once(tmp_path, plain, settin
         run.process.terminate()
         assert run.finish(100) == 143
         assert "no finished step is lost" in run.text()
-    step = int(re.search(r"the newest saved state is step (\d+)", run.text())[1])
+        step = int(re.search(r"the newest saved state is step (\d+)", run.text())[1])
     snapshots = saved(tmp_path, f"snapshot_{step:08d}_*")
     assert (len(snapshots), len(saved(tmp_path, "**/step_*.pt"))) == (emergency, ordinary)
     # The further one is the snapshot before it, for a job with an edit.

@@ -154,7 +154,8 @@ def test_a_later_job_goes_on_although_the_script_gets_other_arguments(tmp_path: 
     line = f"{ALONE} only bug $$"
     in_shell(tmp_path, line, "--max-restarts", "0", code=1)
     assert "to start again, " in in_shell(tmp_path, line, "--max-restarts", "0", code=1)
-    assert steps_of(tmp_path, "only") == [*range(6), 5]
+    # Other arguments are an edit, which is judged by a whole step.
+    assert steps_of(tmp_path, "only") == [*range(6), 4, 5]
 
 
 def test_a_program_that_the_flag_cannot_reach_is_named(tmp_path: Path) -> None:

@@ -492,9 +492,11 @@ def test_other_frozen_weights_are_refused_unless_they_are_kept(trial, tmp_path, 
 )
 def test_only_other_last_bits_are_accepted(trial, tmp_path, script, changed, factor, left_out, code, is_named) -> None:
     table = 'base.register_buffer("table", torch.arange(1 << 16).sin())\nbase.late ='
-    script.write_text(source := WITH_FROZEN.replace("base.late =", table))
+    # The script stays the same, because an edit that changes the initial weights is another experiment.
+    differs = f"import os\nif os.path.exists('.other-host'): base.{changed}.data *= {factor}\nbase.late ="
+    script.write_text(WITH_FROZEN.replace("base.late =", table).replace("base.late =", differs))
     assert trial(tmp_path, script, kill_at=13) == KILLED
-    script.write_text(source.replace("base.late =", f"base.{changed}.data *= {factor}\nbase.late ="))
+    (tmp_path / ".other-host").touch()
     assert trial(tmp_path, script, variables={"SEAMARK_LEAVE_OUT": left_out}) == code
     assert (f"frozen base.{changed} as the script has just computed it" in read(tmp_path)) == is_named
 

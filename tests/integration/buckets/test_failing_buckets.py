@@ -57,8 +57,10 @@ def test_a_newer_job_takes_over_and_a_later_one_goes_back(s3, bucket, result):
             newer.train(3)
             before = len(s3.requests)
             newer.preempt()
-    # The emergency checkpoint has gone out once.
-    assert sum(method == "PUT" and path.endswith("/header") for method, path in s3.requests[before:]) == 2
+    # Each rank's part of the emergency checkpoint has gone out once, and only then that of the snapshot before it.
+    headers = [path for method, path in s3.requests[before:] if method == "PUT" and path.endswith("/header")]
+    newest = max(saved.step for saved in saved_steps(bucket))
+    assert [f"{newest:08d}" in path for path in headers] == [True, True, False, False], headers
     first = saved_steps(bucket)[0].step
     with Machine(bucket, "--resume-step", str(first), every="never") as machine:
         assert machine.wait(machine.steps)[0] == first + 1

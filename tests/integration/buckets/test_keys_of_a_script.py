@@ -10,4 +10,4 @@ def test_the_emergency_checkpoint_has_the_access_of_the_command(bucket, tmp_path
     with Machine(bucket, script=(script,), every="never") as machine:
         machine.train(5)
         machine.preempt()
-        assert [saved.step for saved in saved_steps(bucket)] == machine.steps()[-1:]
+        assert max(saved.step for saved in saved_steps(bucket)) == machine.steps()[-1]
