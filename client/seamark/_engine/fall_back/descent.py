@@ -112,6 +112,7 @@ class _Knowledge(NamedTuple):
     edits: list[str]
     seconds: float
     begins_epoch: bool
+    is_storage_away: bool
 
 
 class Descent:
@@ -168,21 +169,30 @@ class Descent:
         has_other_size = saved.get("generators", (0, world_size()))[1] != world_size()
         self._is_on = newest is not None and not (is_asked_for or has_other_size or _has_ended(saved))
         self._anchor_step = self.newest_step if all(each.begins_epoch for each in told) else None
+        self._is_storage_away = any(each.is_storage_away for each in told)
+        self._is_anchor_assumed = False
+        """Whether this attempt has not looked for the anchor. After a fall, the next one does."""
         self._began = time.monotonic()
         self._has_new_obstacles = False
 
     def _exchange(self, seconds: float, saved: Metadata, *, has_state: bool) -> list[_Knowledge]:
         history = self._history
         history.read_memory()
-        if has_state and own_rank() == 0:
-            history.read_directory()
+        is_storage_away = has_state and own_rank() == 0 and not history.read_directory()
         announced = self._announcement.read_header() if self._announcement else b""
         script = self._script
         own_checkpoint = script.own_checkpoint if has_state else ""
         edits = script.edits_since(saved.get("taken_at", 0.0)) if has_state and own_rank() == 0 else []
         begins_epoch = saved.get("begins_epoch", False)
         own = _Knowledge(
-            history.entries, announced, own_checkpoint, script.has_loaded_later_files, edits, seconds, begins_epoch
+            history.entries,
+            announced,
+            own_checkpoint,
+            script.has_loaded_later_files,
+            edits,
+            seconds,
+            begins_epoch,
+            is_storage_away,
         )
         told: list[_Knowledge] = gather(own)
         history.entries = set().union(*(each.entries for each in told))
@@ -198,7 +208,7 @@ class Descent:
         return Facts(
             failed=history.failed,
             obstacles=history.obstacles,
-            has_anchor=self._anchor_step is not None,
+            has_anchor=self._anchor_step is not None or self._is_anchor_assumed,
             can_replay=is_at_origin and not self._has_loaded_later_files,
             seconds=self._seconds,
             replayed_seconds=history.replayed_seconds,
@@ -212,6 +222,10 @@ class Descent:
     def choose(self, newest: Found | None, template: Template) -> Found | None:
         """Returns the state to continue from, or None to begin again. If neither can be right, the attempt ends."""
         if not self._is_on:
+            return newest
+        if self._is_storage_away and choose_rung(self._facts()._replace(has_anchor=True)) is Rung.SNAPSHOT:
+            # A resume from memory must not wait out a bucket's outage for an anchor that it would not use.
+            self._is_anchor_assumed = True
             return newest
         anchors = self._snapshots.anchors
         if self._anchor_step is None:
@@ -505,7 +519,7 @@ class Descent:
     def _fall(self, verdict: ResumeVerdict, rung: Rung, cause: str) -> ResumeVerdict:
         """Returns ``verdict`` as the report of a fall to ``rung``."""
         if rung is Rung.ANCHOR:
-            place = f" at step {self._anchor_step}"
+            place = "" if self._anchor_step is None else f" at step {self._anchor_step}"
         elif rung is Rung.OWN_RESUME and self._own_checkpoint:
             place = f" {shown_path(self._own_checkpoint)}"
         elif rung is Rung.REPLAY and self._origin is None:

@@ -105,14 +105,20 @@ class LadderHistory:
         if self._area:
             self._take(self._area.read_appended(0).splitlines())
 
-    def read_directory(self) -> None:
-        """Adds the entries beside the checkpoints. If they are lost, the verdict has to find the same again."""
+    def read_directory(self) -> bool:
+        """Adds the entries beside the checkpoints, and returns False if their storage fails.
+
+        If they are lost, the verdict has to find the same again.
+        """
         if not self._directory:
-            return
-        with contextlib.suppress(OSError):
+            return True
+        try:
             store = any_store(self._directory, PATIENCE)
             names = [name for name in store.listing(FOLDER).objects if name.startswith(PREFIX)]
             self._take(store.get(f"{FOLDER}/{name}") for name in names)
+        except OSError:
+            return False
+        return True
 
     def _take(self, texts: Iterable[bytes]) -> None:
         for text in texts:

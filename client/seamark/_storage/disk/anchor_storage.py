@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import copy
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -10,7 +11,7 @@ from seamark._base.disk_space import free_bytes
 from seamark._base.script_files import largest_checkpoint
 from seamark._checkpoint_files.saving import writing
 from seamark._objects.archive import JOBS, Archive
-from seamark._objects.store import StoreError
+from seamark._objects.store import BucketUnreachableError, ObjectStore, StoreError
 from seamark._state.schema import Shard
 from seamark._storage.disk.disk_storage import DiskStorage
 from seamark._storage.disk.object_directory import open_directory
@@ -21,6 +22,11 @@ from seamark._storage.interface import Found, Template
 from seamark._storage.memory.index import SnapshotView
 from seamark._torch.group import gather, own_rank, totals
 from seamark._worker.calls.call import Call
+
+BLOCKING_PATIENCE = 2.0
+"""The seconds for which a request to a bucket is retried while the training waits for it."""
+WRITING_PATIENCE = 10.0
+"""The seconds for which a request of an anchor's write is retried. The next checkpoint waits for that write."""
 
 
 class AnchorStorage(DiskStorage):
@@ -57,6 +63,8 @@ class AnchorStorage(DiskStorage):
         (lacking,) = totals([not self._has_place(size)], group)
         if lacking:
             return None
+        # Reads come before the first write, and keep the user's timeout.
+        self._directory.store.patience = WRITING_PATIENCE
         write_part = self.prepare_snapshot(step, snapshot, group)
 
         def write() -> None:
@@ -82,12 +90,14 @@ class AnchorStorage(DiskStorage):
 
     def _take_over(self) -> None:
         """Makes this job the owner of the anchor's folder in a bucket, if it owns that of the checkpoints."""
-        archive = Archive(self._directory.store)
+        archive = _impatient_archive(self._directory.store)
         try:
             archive.check_owner()
+        except BucketUnreachableError:
+            raise
         except StoreError:
             if self._main.has_manifests:
-                Archive(self._main.store).check_owner()
+                _impatient_archive(self._main.store).check_owner()
             archive.take_over()
 
     def _drop_others(self, step: int) -> None:
@@ -98,3 +108,9 @@ class AnchorStorage(DiskStorage):
         elif newest_step(directory) == step:
             for other in directory.all_steps() - {step}:
                 directory.drop_step(other)
+
+
+def _impatient_archive(store: ObjectStore) -> Archive:
+    impatient = copy.copy(store)
+    impatient.patience = BLOCKING_PATIENCE
+    return Archive(impatient)
