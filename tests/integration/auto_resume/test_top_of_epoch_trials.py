@@ -145,6 +145,11 @@ LATER = {
         "pass",
     ),
     "moments": ("", "show(torch.tensor([each['exp_avg'].sum() for each in optimizer.state.values()]))", "pass"),
+    "moments in a function": (
+        "def report(given):\n    show(given.state[model[0].weight].get('exp_avg', rows))",
+        "report(optimizer)",
+        "pass",
+    ),
     "state_dict": ("", "show(optimizer.state_dict()['state'].get(0, {}).get('exp_avg', rows))", "pass"),
     "large tensor": ("scores = torch.zeros(300_000)", "show(scores)", "scores[step] += 1"),
     "replaced tensor": ("scores = torch.zeros(300_000)", "show(scores)", "scores = scores + 1"),
@@ -199,6 +204,18 @@ def rate_of(optimizer):
     top = "model.train()\nlosses.clear()\nfor batch in loader:\n    show(model(batch).detach() * rate_of(optimizer))"
     step = "scores[step] += next(stream); losses += [0.0] * 9999"
     assert notes(check_resumes(trial, tmp_path, script, setup + with_steps(top, step), step=11)) == []
+
+
+def test_the_state_of_a_trainer_is_not_that_of_its_optimizer(trial, tmp_path, script):
+    setup = """\
+import types
+engine = types.SimpleNamespace(state=types.SimpleNamespace(scale=2.0))
+
+def report(engine, optimizer):
+    show(rows * getattr(engine.state, "scale") * engine.state.scale * optimizer.param_groups[0]["lr"])
+"""
+    loops = with_steps("report(engine, optimizer)", "pass")
+    assert notes(check_resumes(trial, tmp_path, script, setup + loops, step=15)) == []
 
 
 def test_an_error_at_the_top_of_a_resumed_epoch_is_no_reason_to_fall(trial, tmp_path, script):

@@ -14,6 +14,7 @@ from seamark._auto.loops.rewriting import Site
 from seamark._base.ladder import Obstacle, Rung
 from seamark._state.known_losses import note_obstacle
 from seamark._state.variables import scopes
+from seamark._state.variables.kinds import attributes_of
 from seamark._state.variables.reach import Readings
 from seamark._state.variables.variables import Omitted, Variables
 
@@ -44,7 +45,17 @@ def _optimizers_in(reach: Readings) -> Iterator[str]:
     # A state_dict() also serves to read the rate, or to save a checkpoint, which a resume does not write again.
     has_key = any(steps[0] == ("state",) for steps in reach.loose)
     opened = {id(owner) for owner, name in reach.methods if name == "state_dict" and has_key}
+    is_guessed = _may_name_state_of_optimizer(reach)
     for number, thing in reach.read.items():
         state = vars(thing).get("state") if issubclass(type(thing), torch.optim.Optimizer) else None
-        if state and (id(state) in reach.read or number in opened):
+        if state and (is_guessed or id(state) in reach.read or number in opened):
             yield f"the state of {type(thing).__name__}"
+
+
+def _may_name_state_of_optimizer(reach: Readings) -> bool:
+    """Whether the code reads the ``state`` of an unknown object as a dict, or no other object has such an attribute."""
+    uses = [steps[1:] for steps in reach.loose if steps[0] == "state"]
+    if any(use and use[0] in ("get", "items", "values") for use in uses):
+        return True
+    others = (thing for thing in reach.read.values() if not issubclass(type(thing), torch.optim.Optimizer))
+    return bool(uses) and not any("state" in attributes_of(thing) for thing in others)

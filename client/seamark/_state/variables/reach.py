@@ -17,6 +17,7 @@ from types import CodeType, FunctionType, MemberDescriptorType, MethodType
 from typing import Any, NamedTuple
 
 from torch import nn
+from torch.optim import Optimizer
 from torch.utils.data import Dataset
 
 from seamark._base.user_code import is_users_class, is_users_function, package_of
@@ -88,7 +89,7 @@ class Readings:
                 self._todo.append((variables[variable], steps))
             elif is_users and (rest := steps[own:]) and rest not in self.loose:
                 self.loose.add(rest)
-                self._todo += [(self.read[number], rest) for number in self._passed]
+                self._todo += [(self.read[number], rest) for number in self._passed if _fits(self.read[number], rest)]
 
     def _follow(self, thing: Any, steps: tuple[Step, ...]) -> None:
         if type(thing) in SCALARS:
@@ -117,7 +118,7 @@ class Readings:
         kind = type(thing)
         self.read[id(thing)] = thing
         self._passed.add(id(thing))
-        self._todo += [(thing, steps) for steps in self.loose]
+        self._todo += [(thing, steps) for steps in self.loose if _fits(thing, steps)]
         if kind is FunctionType:
             self._enter(thing, MISSING)
         elif kind is MethodType:
@@ -145,6 +146,11 @@ class Readings:
             variables[code.co_varnames[0]] = owner
         if is_users or variables:
             self._add_code(code, variables, None, is_users=is_users)
+
+
+def _fits(thing: Any, steps: tuple[Step, ...]) -> bool:
+    """Whether a chain of unknown start is tried on ``thing``. Many trainers have a ``state``, as optimizers do."""
+    return steps[0] != "state" or not issubclass(type(thing), Optimizer)
 
 
 def _variables_of(function: FunctionType) -> dict[str, Any]:
