@@ -48,6 +48,7 @@ class Journal:
 
     Attributes:
         first: the first write event of each path.
+        writers: the ranks that have written each path.
         marks: the set of paths for each value of ``Marked.mark``.
         trainings, state_directories: the training loops that have begun, and where their states are.
         has_updated: whether any attempt has finished its setup code.
@@ -57,6 +58,7 @@ class Journal:
 
     def __init__(self, events: list[Event], absolute: Callable[[str], str] = str) -> None:
         self.first: dict[str, Wrote] = {}
+        self.writers: dict[str, set[int]] = {}
         self.marks = defaultdict[str, set[str]](set)
         self.has_updated = any(note.name == UPDATED for note in only(Note, events))
         self.trainings = only(TrainingStarted, events)
@@ -68,6 +70,7 @@ class Journal:
             self.marks[mark.mark].add(absolute(mark.path))
         for event in only(Wrote, events):
             path = absolute(event.path)
+            self.writers.setdefault(path, set()).add(event.rank)
             known = self.first.setdefault(path, event)
             # Another rank may have been quicker to note the same file.
             known.is_new |= event.is_new and event.stage == known.stage
@@ -207,7 +210,8 @@ class Journal:
             if each.is_new and (each.kind, each.stage, each.pattern) == (new.kind, new.stage, new.pattern)
             if (each.has_time and new.has_time) or each.rank == new.rank
         ]
-        path = min((path for path in alike if path not in taken), key=distance, default="")
+        allowed = (path for path in alike if path not in taken and self._is_for_rank(path, new, alike))
+        path = min(allowed, key=distance, default="")
         if not path or self._is_shared_day(path):
             return ""
         if new.has_time:
@@ -216,6 +220,20 @@ class Journal:
         is_folder_of_notes = new.kind == "directory" and self.has_updated and self.is_note(path)
         is_output = self.is_changed_after(path, new.stage) or is_folder_of_notes
         return path if len(alike) == 1 and new.stage == 0 and is_output else ""
+
+    def _is_for_rank(self, path: str, new: Wrote, alike: list[str]) -> bool:
+        """Whether the rank of ``new`` has written ``path``, one of the ``alike`` paths, or shares it as a folder."""
+        old = self.first[path]
+        if new.rank in self.writers.get(path, {old.rank}):
+            return True
+        if new.kind != "directory" or STAMP.sub("", old.path) != STAMP.sub("", new.path):
+            return False
+        # A rank's number just before the time looks like a part of it.
+        numbers = zip(re.findall(r"\d+", old.path), re.findall(r"\d+", new.path), strict=False)
+        if (str(old.rank), str(new.rank)) in numbers:
+            return False
+        is_new_rank = all(new.rank not in ranks for ranks in self.writers.values())
+        return not is_new_rank or len({self.first[each].rank for each in alike}) == 1
 
     def _is_shared_day(self, path: str) -> bool:
         """Whether ``path`` is a per-day directory, like Hydra's, that jobs share and that has a folder per run."""

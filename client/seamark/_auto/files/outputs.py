@@ -498,7 +498,7 @@ class Outputs:
             self._record.add(Note("removed", pattern))
 
     def _event(self, path: str, kind: Kind, *, is_new: bool) -> Wrote:
-        event = Wrote(self._record.portable(path), kind, self.position.stage, is_new)
+        event = Wrote(self._record.portable(path), kind, self.position.stage, is_new, rank=self._record.rank)
         if self.position.phase not in IN_LOOP:
             event.pattern = names.pattern_of(event.path, socket.gethostname())
             event.has_time = names.has_time(os.path.basename(path), self.started_at - CLOCK_SLACK, time.time())

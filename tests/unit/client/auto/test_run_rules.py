@@ -2,6 +2,7 @@
 
 import os
 import time
+from pathlib import Path
 
 import pytest
 
@@ -76,6 +77,38 @@ def test_the_dated_logs_of_many_ranks_get_one_note(tmp_path, caplog):
         assert os.path.samefile(new, first)
     (note,) = [record.message for record in caplog.records if record.levelname == "WARNING"]
     assert "0.monday.log" in note
+
+
+@pytest.mark.parametrize("kind", ["text", "directory"])
+@pytest.mark.parametrize("name", ["pid{n}{rank}", "{rank}.{time}", "log_{rank}_at_{time}", "{time}{rank}"])
+def test_each_rank_finds_its_own_output_and_a_new_rank_finds_none(tmp_path, kind, name):
+    def path(rank, n):
+        return str(tmp_path / name.format(rank=rank, n=n, time=time.strftime(f"%Y%m%d-%H%M{n}")))
+
+    def outputs(rank, earlier):
+        record = RunRecord({})
+        record.rank = rank
+        return record, Outputs(record, earlier, ScriptPosition(RunPhase.REPEATED_SETUP))
+
+    events = []
+    for rank in range(2):
+        record, first = outputs(rank, [])
+        Path(path(rank, 10)).touch()
+        first.add(path(rank, 10), kind, is_new=True)
+        events += [*record.read(), Wrote(path(rank, 10), kind, 1, rank=rank)]
+    for rank in (2, 1, 0):
+        _, again = outputs(rank, events)
+        again.link_to_first_attempts_output(path(rank, 20), kind)
+        assert again.links == ({path(rank, 20): path(rank, 10)} if rank < 2 else {})
+
+
+@pytest.mark.parametrize(("name", "is_shared"), [("/run_{time}", True), ("/rank{rank}-{time}", False)])
+def test_a_second_rank_shares_a_dated_folder_unless_that_names_the_rank(name, is_shared):
+    def made(rank, time):
+        return Wrote(name.format(rank=rank, time=time), "directory", 0, True, has_time=True, rank=rank)
+
+    first = made(0, "20310102-100000")
+    assert Journal([first]).first_name(made(1, "20310102-110000"), ()) == (first.path if is_shared else "")
 
 
 def test_neither_a_day_nor_one_of_several_numbers_becomes_a_link():
