@@ -183,6 +183,7 @@ class KeeperClient:
         save: bool = True,
         save_timeout: float = 0.0,
         interrupt: bool = False,
+        succeeded: bool = False,
     ) -> list[int]:
         """Ends all workers and the processes that they left: SIGTERM, and SIGKILL ``grace`` seconds later.
 
@@ -190,13 +191,14 @@ class KeeperClient:
         its workers keep running. With ``hasty``, the fork server does not wait for the destructors of a worker whose
         script has failed or exited, unless the worker has children or a file open for writing. With ``save``, a final
         stop saves the newest snapshot, which may take ``save_timeout`` seconds longer. With ``interrupt``, the workers
-        get SIGINT instead of SIGTERM.
+        get SIGINT instead of SIGTERM. With ``succeeded``, the runs that have ended are removed or marked as finished.
 
         Returns:
             the ids of processes that even SIGKILL did not end.
         """
         timeout = grace + save_timeout + STOP_TIMEOUT
         request = {"type": "stop", "grace": grace, "final": final, "hasty": hasty, "save": save, "interrupt": interrupt}
+        request["succeeded"] = succeeded
         if not final:
             return list((await self.connection.ask(request, timeout)).message["left"])
         self.connection.expect_close()

@@ -17,7 +17,7 @@ from seamarkd.agent.actions.keeper_answers import KeeperError
 from seamarkd.agent.actions.orphans import Orphan
 from seamarkd.agent.actions.running_jobs import AgentContext, RunningJob
 from seamarkd.agent.host.open_checkpoints import wait_for_checkpoints
-from seamarkd.agent.keeper.base.memory import has_save_order
+from seamarkd.agent.keeper.base.memory import has_closing_order, has_save_order
 from seamarkd.agent.rules.effects import StopJobHere
 from seamarkd.agent.rules.workers import note
 from seamarkd.common.worker_exits import STOP_MARGIN
@@ -189,7 +189,8 @@ class Stopper:
         connecting = running.keeper
         known = self._core.node.jobs.get(job)
         seconds = SAVE_TIMEOUT.read_or_default(known.spec.env) if final and known else 0.0
-        if final and self.must_save(job, running):
+        succeeded = final and self._core.stops.has_succeeded(job)
+        if final and (self.must_save(job, running) or (succeeded and has_closing_order(running.memory))):
             # A keeper that replaces a killed one may still be starting.
             await asyncio.wait([connecting], timeout=seconds + STOP_MARGIN)
             seconds *= SAVE_PERIODS
@@ -212,7 +213,13 @@ class Stopper:
             hasty = (running.tracked or running.was_tracked) and (not final or self._core.node.draining != "")
             save = self._core.stops.wants_save(job)
             left = await keeper.stop(
-                grace, final=final, hasty=hasty, save=save, save_timeout=seconds, interrupt=interrupt
+                grace,
+                final=final,
+                hasty=hasty,
+                save=save,
+                save_timeout=seconds,
+                interrupt=interrupt,
+                succeeded=succeeded,
             )
         except (KeeperError, OSError) as error:
             if running.keeper_ended:
@@ -225,7 +232,9 @@ class Stopper:
             self._exits.watch_orphans(job, running)
             return
         running.keeper_ended = final
-        if keeper.unsaved:
+        if keeper.unsaved and succeeded:
+            self._note(job, f"the state of the finished run may stay on node {self._core.node.name}: {keeper.unsaved}")
+        elif keeper.unsaved:
             self._note_unsaved(job, keeper.unsaved)
         if left:
             log.error("job %s: processes that not even SIGKILL ended: %s", job, left)

@@ -36,6 +36,11 @@ class Stops:
         order = self._order(job_name)
         return order is None or not (order.succeeded or order.no_save)
 
+    def has_succeeded(self, job_name: str) -> bool:
+        """Whether the job is being stopped because it has succeeded."""
+        order = self._order(job_name)
+        return order is not None and order.succeeded
+
     def skips_save(self, job_name: str) -> bool:
         """Whether the emergency checkpoint is skipped only because the user requested it."""
         order = self._order(job_name)

@@ -19,6 +19,7 @@ from .log import log_line
 MEMORY_FD = "SEAMARK_MEMORY_FD"
 MEMORY_NAME = "seamark-memory"
 SAVE_ORDER = b"/save order "
+CLOSING_ORDER = b"closing order "
 INTERRUPTED, SAVES_AT_SIGTERM, DEBUGGER_QUIT = (1 << 41) - 1, (1 << 41) - 2, (1 << 41) - 3
 NAMES_PAGE = 4096
 """Page size of the table of area names at the start of the job's memory. No name crosses a page boundary."""
@@ -58,9 +59,18 @@ def find_memory(socket_path: str, pids: Iterable[int]) -> int | None:
 
 def has_save_order(memory: int | None) -> bool:
     """Whether a worker has recorded in the job's memory where its snapshots should be saved."""
+    return _has_area(memory, SAVE_ORDER)
+
+
+def has_closing_order(memory: int | None) -> bool:
+    """Whether a worker has recorded in the job's memory that its run ends with the job's success."""
+    return _has_area(memory, CLOSING_ORDER)
+
+
+def _has_area(memory: int | None, name: bytes) -> bool:
     at = 0
     while memory is not None and (names := os.pread(memory, NAMES_PAGE, at).rstrip(b"\0")):
-        if SAVE_ORDER in names:
+        if name in names:
             return True
         at += NAMES_PAGE
     return False

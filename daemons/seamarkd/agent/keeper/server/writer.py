@@ -2,6 +2,8 @@
 
 The writer saves the newest snapshot immediately, and again at EOF on its standard input, which signals that all workers
 on this node have exited. It may be killed at any time.
+
+A job that has succeeded needs no emergency checkpoint. Its writer closes the runs that have ended instead.
 """
 
 from __future__ import annotations
@@ -13,12 +15,13 @@ import sys
 from collections.abc import Mapping
 
 from ..base.log import log_line
-from ..base.memory import AFTER_EXEC, MEMORY_FD, has_save_order
+from ..base.memory import AFTER_EXEC, MEMORY_FD, has_closing_order, has_save_order
 from ..base.processes import Signal, send_signals
 from ..shared import job_settings
 from .job_code import JobCode
 
 MODULE, WAITING = "seamark._storage.last_save", "--waiting"
+CLOSING = "seamark._auto.run.closing"
 # As in seamark._base.environment.
 SAVE_PERIODS = 10
 LEAST_PROGRESS = 1 << 20
@@ -46,6 +49,7 @@ class Writer:
         self.problem = ""
         self._code = code
         self._memory = memory
+        self._module = MODULE
         self._pid = self._written = self._periods = 0
         self._stdin: int | None = None
         self._is_last = False
@@ -96,8 +100,17 @@ class Writer:
 
     def skip(self, now: float) -> None:
         """Kill the writer, so that the job ends on this node without an emergency checkpoint."""
-        self._is_last, self.problem = True, ""
-        self._kill(now)
+        if self._module != CLOSING:
+            self._is_last, self.problem = True, ""
+            self._kill(now)
+
+    def succeed(self, now: float) -> None:
+        """Close the runs of a job that has succeeded, instead of saving their snapshots."""
+        if self._module != CLOSING:
+            self.skip(now)
+            self._module = CLOSING
+            if self._start():
+                self.deadline = now + self.timeout
 
     def tick(self, now: float) -> None:
         if self.deadline is not None and now >= self.deadline:
@@ -136,7 +149,8 @@ class Writer:
 
     def _start(self, *options: str) -> bool:
         """Start a writer if one is needed and none runs. Returns whether one is needed."""
-        if not has_save_order(self._memory):
+        has_order = has_closing_order if self._module == CLOSING else has_save_order
+        if not has_order(self._memory):
             return False
         if not self._pid:
             self.problem = ""
@@ -156,7 +170,7 @@ class Writer:
         try:
             return os.posix_spawn(
                 sys.executable,
-                [sys.executable, "-m", MODULE, *options],
+                [sys.executable, "-m", self._module, *options],
                 env,
                 file_actions=[(os.POSIX_SPAWN_DUP2, reader, 0), (os.POSIX_SPAWN_DUP2, self._memory, AFTER_EXEC)],
                 setpgroup=0,
@@ -174,4 +188,5 @@ class Writer:
 
     def _failed(self, how: str) -> None:
         self.problem = f"its writer {how}"
-        log_line(f"the emergency checkpoint may be missing: {self.problem}")
+        effect = "a finished run may stay" if self._module == CLOSING else "the emergency checkpoint may be missing"
+        log_line(f"{effect}: {self.problem}")
