@@ -3,20 +3,26 @@
 Each host has a folder ``outputs/host-N`` in the run's directory, to which no other host writes. It holds the host's
 lists, which are compressed JSON, and a folder ``data`` with the contents, as chunks that are named by their checksums.
 A list is written after its chunks, and deleted before them.
+
+A long list has only its last entries in itself. The others are in *pages*, which are stored as chunks too, so that
+lists share those in which nothing has changed.
 """
 
 from __future__ import annotations
 
 import contextlib
 import functools
+import itertools
 import json
+import os
 import re
 import zlib
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable, Iterator
 from typing import Any, Literal, NamedTuple
 
 import msgspec
 import xxhash
+from msgspec.structs import replace
 
 from seamark._auto.record.names import OUTPUTS
 from seamark._objects.chunks import DamagedObject
@@ -27,6 +33,10 @@ DATA = "data"
 CHUNK_BYTES, IN_FLIGHT = 4 << 20, 12
 LIST, HOST = re.compile(r"list-(\d+)\.of-(\d+)\.training-(\d+)\.step-(\d+)"), re.compile(r"host-(\d+)")
 DIGEST = re.compile(r"[0-9a-f]{32}")
+SHORTEST_PAGE = 256
+"""The number of entries. An average page has twice as many."""
+WHOLE, PAGED = 1, 2
+"""The formats of a list without and with pages. A release that knows no pages refuses the second."""
 
 Moment = tuple[int, int]
 """A point in a run: the number of a training loop, and a step of it."""
@@ -78,9 +88,10 @@ class OutputList(msgspec.Struct):
         left: the size and the time of each file that is newer on the host's disk than its entry.
         removed: the outputs that the script has removed, and that an earlier machine may still have.
         left_out: the files of the run that don't travel, such as possible secrets.
+        pages: the names of the pages, once the list was read or written. ``entries`` includes theirs.
     """
 
-    format: int = 1
+    format: int = WHOLE
     at: float = 0.0
     roots: list[str] = []
     entries: dict[str, OutputEntry] = {}
@@ -91,11 +102,18 @@ class OutputList(msgspec.Struct):
     left: dict[str, str] = {}
     removed: dict[str, OutputEntry] = {}
     left_out: list[str] = []
+    pages: list[str] = []
 
     @property
     def chunks(self) -> set[str]:
-        """The checksums of all contents."""
-        return {chunk for entry in self.entries.values() for chunk in entry.chunks}
+        """The names of all chunks that the list needs: the contents and the pages."""
+        return {chunk for entry in self.entries.values() for chunk in entry.chunks}.union(self.pages)
+
+
+class ListPage(msgspec.Struct):
+    """Consecutive entries of a list."""
+
+    entries: dict[str, OutputEntry] = {}
 
 
 class ListName(NamedTuple):
@@ -143,6 +161,25 @@ def decoded[T](data: bytes, kind: type[T]) -> T:
     return msgspec.convert(fields, kind)
 
 
+def pages_of(entries: dict[str, OutputEntry]) -> Iterator[ListPage]:
+    """Divides entries into at least one page.
+
+    The paths decide where a page ends, so a new or removed entry does not shift all later pages.
+    """
+    page = ListPage()
+    for path, entry in entries.items():
+        if len(page.entries) >= SHORTEST_PAGE and zlib.crc32(os.fsencode(path)) % SHORTEST_PAGE == 0:
+            yield page
+            page = ListPage()
+        page.entries[path] = entry
+    yield page
+
+
+def page_name(data: bytes) -> str:
+    """Returns the name of an encoded page. It is stored compressed, so no file with this content may have that name."""
+    return xxhash.xxh3_128_hexdigest(data, seed=1)
+
+
 class Shelf:
     """The stored outputs of one host of the run in ``directory``."""
 
@@ -156,14 +193,28 @@ class Shelf:
         ]
 
     def read(self, name: ListName) -> OutputList:
-        """Reads a list. Raises ``DamagedObject`` if it is missing or invalid."""
+        """Reads a list. Raises ``DamagedObject`` if it or one of its pages is missing or invalid."""
         try:
             found = decoded(zlib.decompress(self.store.get(str(name))), OutputList)
+            if found.format not in (WHOLE, PAGED):
+                raise StoreError(f"{self.store.location}/{name} has format {found.format}: upgrade Seamark to read it")
+            found.entries = self._read_pages(found.pages) | found.entries
         except (FileNotFoundError, zlib.error, ValueError, msgspec.ValidationError) as error:
             raise DamagedObject(f"{self.store.location}/{name} is not a valid list of outputs ({error})") from None
-        if found.format != 1:
-            raise StoreError(f"{self.store.location}/{name} has format {found.format}: upgrade Seamark to read it")
         return found
+
+    def _read_pages(self, names: list[str]) -> dict[str, OutputEntry]:
+        if not all(map(DIGEST.fullmatch, names)):
+            raise ValueError("a page has an invalid name")
+        entries: dict[str, OutputEntry] = {}
+        for batch in itertools.batched(names, IN_FLIGHT):
+            waits = {name: self.store.begin_get(f"{DATA}/{name}") for name in batch}
+            for name, wait in waits.items():
+                data = zlib.decompress(wait())
+                if page_name(data) != name:
+                    raise ValueError(f"its page {name} has another checksum")
+                entries |= decoded(data, ListPage).entries
+        return entries
 
     def is_intact(self) -> bool:
         """Whether all lists can be read."""
@@ -174,9 +225,22 @@ class Shelf:
             return False
         return True
 
-    def write(self, name: ListName, outputs: OutputList) -> None:
-        """Publishes a list, whose chunks have been stored."""
-        self.store.put(str(name), zlib.compress(encoded(outputs), 1))
+    def write(self, name: ListName, outputs: OutputList, intact: Iterable[Collection[str]] = ()) -> None:
+        """Publishes a list, whose contents have been stored, and sets its ``pages``.
+
+        Args:
+            intact: the ``chunks`` of stored lists that are not damaged. Their pages are not sent again.
+        """
+        *pages, last = pages_of(outputs.entries)
+        contents = {page_name(data): data for data in map(encoded, pages)}
+        unsent = set(contents).difference(*intact)
+        for batch in itertools.batched(unsent, IN_FLIGHT):
+            waits = [self.store.begin_put(f"{DATA}/{page}", [zlib.compress(contents[page], 1)]) for page in batch]
+            for wait in waits:
+                wait()
+        outputs.pages = list(contents)
+        head = replace(outputs, format=PAGED if pages else WHOLE, entries=last.entries)
+        self.store.put(str(name), zlib.compress(encoded(head), 1))
 
     def chunks(self) -> set[str]:
         """Returns the names of all stored chunks, including those that no list names."""
