@@ -42,7 +42,7 @@ Moment = tuple[int, int]
 """A point in a run: the number of a training loop, and a step of it."""
 
 
-class OutputEntry(msgspec.Struct, array_like=True, frozen=True, omit_defaults=True):
+class OutputEntry(msgspec.Struct, array_like=True, frozen=True, omit_defaults=True, gc=False):
     """A file, directory or symlink among the outputs.
 
     Attributes:

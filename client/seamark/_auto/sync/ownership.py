@@ -131,6 +131,8 @@ class Ownership:
 
         In one that also has a download of the setup code, only the changed files are.
         """
-        written_to = {folder for path in outputs for folder in ancestors(path)} | self._made_later
+        # Many files share few folders.
+        parents = {path.rpartition(os.sep)[0] for path in outputs}
+        written_to = parents.union(*map(ancestors, parents), self._made_later)
         with_inputs = {folder for path in self.inputs for folder in ancestors(path)}
         return self.made.intersection(folders) & written_to - with_inputs
