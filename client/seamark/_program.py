@@ -1,7 +1,8 @@
 """``python -m seamark._program PROGRAM ARGUMENTS``: execs an arbitrary program in a worker process.
 
 ``seamark run`` starts its workers in this way for ``--no-python``, and for a command such as ``accelerate launch``. The
-process stays the same, so that its agent still watches it.
+process stays the same, so that its agent still watches it. Under ``--auto-resume``, a shell script runs beside the
+worker instead, so that it outlives a failure (``_worker/shell``).
 """
 
 from __future__ import annotations
@@ -14,9 +15,10 @@ from collections.abc import Mapping
 
 from seamark._base.environment import AUTO_RESUME, CHOSEN_THREADS, COMMAND, MEMORY_FD, WORKER
 from seamark._worker.activity.progress import PROGRESS_FD
+from seamark._worker.shell.holder import NOT_FOUND
+from seamark._worker.shell.link import exit_as
+from seamark._worker.shell.worker import can_hold, run_shell
 
-NOT_FOUND = 127
-"""The exit code if the program can't be run, which matches a shell's "command not found"."""
 OF_A_RANK = (
     "RANK", "LOCAL_RANK", "GROUP_RANK", "ROLE_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE", "GROUP_WORLD_SIZE",
     "ROLE_WORLD_SIZE", "ROLE_NAME", "TORCHELASTIC_RUN_ID", "TORCHELASTIC_RESTART_COUNT", "TORCHELASTIC_MAX_RESTARTS",
@@ -37,10 +39,12 @@ def command_environment(env: Mapping[str, str]) -> dict[str, str]:
 
 def main(argv: list[str]) -> None:
     """Replaces this process with the program in ``argv``, or exits with code 127 if that fails."""
+    env = command_environment(os.environ) if COMMAND in os.environ else dict(os.environ)
+    if {COMMAND, WORKER, AUTO_RESUME} <= env.keys() and can_hold(argv[0]):
+        exit_as(run_shell(argv, env))
     # Python ignores these signals, and a program would inherit that.
     for number in (signal.SIGPIPE, signal.SIGXFSZ):
         signal.signal(number, signal.SIG_DFL)
-    env = command_environment(os.environ) if COMMAND in os.environ else dict(os.environ)
     if COMMAND in env and WORKER in env:
         pid, *descriptors, ranks = map(int, env[WORKER].split(":"))
         moved = (fcntl.fcntl(descriptor, fcntl.F_DUPFD, BEYOND_SHELLS) for descriptor in descriptors)

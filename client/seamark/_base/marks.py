@@ -39,6 +39,11 @@ def mark_of(door: str, slot: str, incarnation: str) -> int:
     return BIT | _bits(f"{door}\0{slot}", 62 - LIFE_BITS) << LIFE_BITS | _bits(incarnation, LIFE_BITS)
 
 
+def shell_mark(door: str, job: str) -> int:
+    """Returns the mark for the shell of a job's command, which outlives the workers. ``door`` is as in `mark_of`."""
+    return mark_of(door, f"{job}\0shell", "")
+
+
 def new_mark() -> int:
     """Returns a random mark, for a process that no agent has started."""
     return BIT | int.from_bytes(os.urandom(8), "big") >> 2

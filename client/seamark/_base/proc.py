@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from pathlib import Path
 
 
@@ -10,3 +11,17 @@ def stat_fields(path: str | Path) -> list[str]:
     # The name may have spaces and parentheses, and the kernel may have cut it in the middle of a character.
     with open(path, "rb") as file:
         return file.read().rpartition(b")")[2].decode().split()
+
+
+def parent_pid(pid: int) -> int:
+    """The pid of a process's parent; 0 if the process is gone."""
+    with contextlib.suppress(OSError):
+        return int(stat_fields(f"/proc/{pid}/stat")[1])
+    return 0
+
+
+def catches(pid: int, number: int) -> bool:
+    """Whether a process has a handler for a signal; False if the process is gone."""
+    with contextlib.suppress(OSError):
+        return bool(int(stat_fields(f"/proc/{pid}/stat")[31]) >> (number - 1) & 1)
+    return False

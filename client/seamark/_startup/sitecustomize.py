@@ -43,6 +43,8 @@ if __name__ == "sitecustomize":
         _run_hidden_module()
     finally:
         try:
+            if "SEAMARK_SHELL" in os.environ and "SEAMARK_WORKER" in os.environ:
+                importlib.import_module("seamark._worker.shell.stand_in").fork_program()
             if "SEAMARK_VERIFY_RUN" in os.environ:
                 importlib.import_module("seamark._verifying.installing").install_below_command()
             has_hooks = "SEAMARK_WORKER" in os.environ and "SEAMARK_AUTO_RESUME" in os.environ

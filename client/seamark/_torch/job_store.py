@@ -63,6 +63,23 @@ def shared_store() -> SharedStore:
     return SharedStore(functools.partial(_connect, store.host, store.port), is_own)
 
 
+def all_hosts_agree(key: str, number: int, hosts: int) -> bool:
+    """Whether all ``hosts`` call this with the same ``number`` in time, and that is not 0. All get the same answer.
+
+    Raises:
+        RuntimeError: the job's store can't be reached.
+    """
+    host, _, port = os.environ[STORE].rpartition(":")
+    store = _connect(host, int(port))
+    verdict = f"{key}/verdict"
+    is_same = number > 0 and store.compare_set(f"{key}/number", "", str(number)) == b"%d" % number
+    if is_same and store.add(f"{key}/hosts", 1) < hosts:
+        is_same = False
+        with contextlib.suppress(RuntimeError):
+            store.wait([verdict], TIMEOUT)
+    return bool(store.compare_set(verdict, "", "yes" if is_same else "no") == b"yes")
+
+
 def _connect(host: str, port: int) -> Any:
     try:
         with no_names() if _is_address(host) else contextlib.nullcontext():

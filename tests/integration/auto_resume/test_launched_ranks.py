@@ -106,10 +106,9 @@ def test_two_hosts_run_the_command_once_each_and_share_it_with_no_other_job(tmp_
 
 
 def test_trainings_in_turn_get_their_own_states_and_the_child_of_a_rank_gets_none(tmp_path: Path) -> None:
-    terminal = in_shell(tmp_path, f"{ALONE} first && {ALONE} second child")
-    assert steps_of(tmp_path, "first") == [*range(10), *range(10)]
+    in_shell(tmp_path, f"{ALONE} first && {ALONE} second child")
+    assert steps_of(tmp_path, "first") == list(range(10))
     assert steps_of(tmp_path, "second") == [*range(6), *range(5, 10)]
-    assert "a failure starts the whole command again, with its earlier trainings" in terminal
     plain = run_plainly(tmp_path / "plain", ["sh", "-c", f"{ALONE} second && {ALONE} child"])
     for name in ("second", "child"):
         assert (tmp_path / "out" / name).read_text() == (plain / name).read_text()
@@ -145,7 +144,8 @@ def test_a_bug_fails_the_job_although_the_command_would_end_with_0(tmp_path: Pat
 
 
 def test_a_start_that_fails_unseen_after_a_fault_is_no_success(tmp_path: Path) -> None:
-    terminal = in_shell(tmp_path, f"([ -e only.happened ] && mkdir once || {ALONE} only kill) | cat")
+    # A program that reads a pipe is restarted with its shell.
+    terminal = in_shell(tmp_path, f"([ -e only.happened ] && mkdir once || echo | {ALONE} only kill) | cat")
     assert "ended with code 0, although the training that it had started has not come to its end" in terminal
     assert steps_of(tmp_path, "only") == [*range(6), *range(5, 10)]
 

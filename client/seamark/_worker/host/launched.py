@@ -20,7 +20,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from seamark._base.environment import GENERATION, MEMORY_FD, PARENT_PROGRAM, WORKER
+from seamark._base.environment import GENERATION, MEMORY_FD, PARENT_PROGRAM, STAND_IN, WORKER
 from seamark._base.marks import mark_on
 from seamark._base.proc import stat_fields
 from seamark._protocol.messages import RankLaunched
@@ -30,6 +30,7 @@ from seamark._worker.activity.progress import PROGRESS_FD, ListedRank, ProgressP
 from seamark._worker.connection.notices import hand_over, tell_user
 from seamark._worker.host.host_memory import MEMFD_NAME, HostMemory, host_memory
 from seamark._worker.host.rank_sets import SIDE_PROCESS, RankSets
+from seamark._worker.shell.link import HolderLink, RankJoined, follow_worker
 
 SETS = "launched ranks"
 RECORD = "record "
@@ -41,7 +42,6 @@ FASTER_RESTART = (
     "a failure restarts the launcher, with all its imports. Restarts are faster if Seamark starts the ranks itself: "
     "see docs/start/launchers.md"
 )
-IN_TURN = "a failure starts the whole command again, with its earlier trainings: start a job for each training"
 
 
 class Worker(NamedTuple):
@@ -58,6 +58,7 @@ class Worker(NamedTuple):
 
         Returns None outside of a job, after this process has started to train, and in subprocesses started after that.
         """
+        follow_worker()
         with contextlib.suppress(KeyError, ValueError, TypeError):
             return cls(*map(int, os.environ[WORKER].split(":")))
         return None
@@ -158,12 +159,25 @@ def count_start(kind: Sequence[object]) -> int:
     return secrets.randbits(32)
 
 
-def has_launched_ranks() -> bool:
-    """Returns whether a descendant of this worker has started a run."""
+def rank_sets() -> RankSets:
+    """Returns the host's record of rank sets, which is empty if this process can't reach it."""
     if worker := Worker.read():
         with contextlib.suppress(OSError), _known_sets(worker) as known:
-            return known[0].number > 0 or known[0].are_side_by_side
-    return False
+            return known[0]
+    return RankSets()
+
+
+def continue_from(earlier: RankSets) -> None:
+    """Counts the sets and processes of ``earlier`` as started, because the command does not start them again."""
+    if worker := Worker.read():
+        with contextlib.suppress(OSError), _known_sets(worker) as known:
+            known[0] = msgspec.structs.replace(known[0], number=earlier.number, starts=earlier.starts)
+
+
+def has_launched_ranks() -> bool:
+    """Returns whether a descendant of this worker has started a run."""
+    known = rank_sets()
+    return known.number > 0 or known.are_side_by_side
 
 
 def begin_training() -> str:
@@ -214,14 +228,24 @@ def _join(worker: Worker) -> str:
         os.environ[PROGRESS_FD] = str(own_page := progress.create())
         page.launched = [*listed, ListedRank(os.getpid(), own_page, rank)]
     forget_worker_page()
+    _tell_holder(number)
+    # As in a worker: a kill must not take the lines of earlier steps with it.
+    with contextlib.suppress(AttributeError, OSError, ValueError):
+        sys.__stdout__.reconfigure(line_buffering=True)  # type: ignore[union-attr]
     # The agent reads the list before it answers.
     hand_over(RankLaunched)
     os.register_at_fork(after_in_child=_forget)
-    if rank == 0 and number > 1:
-        tell_user(IN_TURN)
-    elif rank == 0 and ranks > 1 and _has_external_launcher(ranks):
+    if rank == 0 and ranks > 1 and _has_external_launcher(ranks):
         tell_user(FASTER_RESTART)
     return ""
+
+
+def _tell_holder(number: int) -> None:
+    """Tells the holder of the command's shell, if it has one, which of its programs trains."""
+    if STAND_IN in os.environ:
+        pid, address = os.environ[STAND_IN].split()
+        with contextlib.suppress(OSError), contextlib.closing(HolderLink.connect(address)) as holder:
+            holder.ask(RankJoined(int(pid), number))
 
 
 def _has_external_launcher(ranks: int) -> bool:

@@ -1,8 +1,8 @@
 """Pure rules for which subprocesses of a host's workers count as ranks, and which snapshots they restore.
 
 A *set* is the ranks of one process group, or a single process without a group. A command may start several sets in
-sequence, such as a shell script with two training runs. After a failure it starts them all again, so a set is
-identified by its sequence number. Sets that train concurrently have no such order.
+sequence, such as a shell script with two training runs. A set is identified by its sequence number, which stays the
+same after a failure. Sets that train concurrently have no such order.
 """
 
 from __future__ import annotations

@@ -15,7 +15,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from seamark._base.environment import STARTUP_DIRECTORY, WORKER
-from seamark._base.marks import mark_on, marked
+from seamark._base.marks import mark_on, marked, shell_mark
 from seamark._base.shortening import shortened
 from seamark._base.system_calls import pidfd_open, pidfd_send_signal
 from seamark._protocol.messages import Stall
@@ -145,10 +145,11 @@ class LaunchedRanks:
             _send(self._pidfd, signal.SIGTERM)
 
 
-def unreached_program(worker: int) -> str:
-    """Returns the command line of a worker's descendant that uses torch without the auto-resume hook, or ""."""
-    mark = mark_on(worker)
-    for pid in (pid for pid, other in marked().items() if other == mark):
+def unreached_program(page: ProgressPage) -> str:
+    """Returns the command line of a worker's program that uses torch without the auto-resume hook, or ""."""
+    worker = page.identity
+    marks = (worker.mark, shell_mark(worker.door, worker.job)) if worker else ()
+    for pid in (pid for pid, mark in marked().items() if mark in marks):
         with contextlib.suppress(OSError):
             words = _read(pid, "cmdline").split(b"\0")
             is_isolated = b"-I" in words[1:2] or b"-E" in words[1:2]

@@ -131,7 +131,7 @@ class ProgressReader:
         """
         found, page = self._node.find(job, incarnation), worker.launched.page
         is_waiting = found and {COMMAND, AUTO_RESUME} <= found[0].spec.env.keys() and not page.tracked
-        if is_waiting and page not in self._named and (program := unreached_program(worker.handle.process.pid)):
+        if is_waiting and page not in self._named and (program := unreached_program(worker.watch.page)):
             self._named.add(page)
             text = UNREACHED.format(without_passwords(program))
             self._perform([note(job, worker.handle.process.slot, incarnation, text)])

@@ -135,6 +135,7 @@ class Alive(NamedTuple):
         has_launched_ranks: whether a worker has a launcher whose ranks are running.
         cleaners: multiprocessing's resource trackers, which remove the semaphores of killed processes and exit.
         loggers: the processes of loggers: pid → parent.
+        shells: the process groups of a command's shell.
     """
 
     workers: Set[int]
@@ -143,6 +144,7 @@ class Alive(NamedTuple):
     has_launched_ranks: bool = False
     cleaners: Set[int] = frozenset()
     loggers: Mapping[int, int] = MappingProxyType({})
+    shells: Set[int] = frozenset()
 
     def pids(self, *, stores: bool) -> list[int]:
         """All live processes, with or without the stores."""
@@ -215,8 +217,10 @@ class Stop:
         found: list[Signal] = []
         # A worker may log until it exits, and then finishes its logger itself.
         in_use = {pid for pid, parent in alive.loggers.items() if parent in (alive.all or ()) and self.logger_timeout}
+        # What a shell starts after SIGTERM belongs to its trap.
+        groups = alive.workers | (alive.shells & self.asked)
         for pid, group in (alive.all or {}).items():
-            if pid not in alive.stores | self.asked | in_use and (group not in alive.workers or pid in self._launchers):
+            if pid not in alive.stores | self.asked | in_use and (group not in groups or pid in self._launchers):
                 self.asked.add(pid)
                 found.append(Signal(pid, SIGTERM))
         # Workers may need the store for their last checkpoints, so it ends last. It ignores SIGTERM.

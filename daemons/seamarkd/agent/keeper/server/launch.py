@@ -26,6 +26,7 @@ from .writer import Writer
 
 # As in seamark._base.environment.
 ADDRESS, JOB, MEMBER = "SEAMARK_ADDRESS", "SEAMARK_JOB", "SEAMARK_MEMBER"
+COMMAND = "SEAMARK_COMMAND"
 
 LONGEST_LOGGER_WAIT = 8.0
 """The limit of the wait for the processes of loggers, because the fork server gives up a stop after 10 s."""
@@ -47,6 +48,8 @@ class Launcher:
         self.writer = Writer(environ, code, memory)
         self.logger_timeout = 0.0
         """The seconds in which the process of a logger may finish, as the latest worker's environment says."""
+        self.shell_mark: int | None = None
+        """The mark of a shell that the workers keep through restarts, if the job runs a command."""
         self._environ = environ
         self._preloaded = preloaded
         self._store_sockets: dict[tuple[str, int], socket.socket] = {}
@@ -168,6 +171,7 @@ class Launcher:
             )
             undo.pop_all()
         if record.kind == "worker":
+            self.shell_mark = marks.shell_mark(door, env.get(JOB, "")) if COMMAND in env else None
             self.logger_timeout = min(job_settings.LOGGER_TIMEOUT.read_or_default(env), LONGEST_LOGGER_WAIT)
         return record
 

@@ -8,7 +8,7 @@ import signal
 import socket
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 
 from ..base.log import log_line
 from ..base.memory import announce_interrupt
@@ -387,6 +387,8 @@ class Keeper:
             # The ranks of a launcher save at SIGTERM, and it might not pass that on.
             pids = (number == signal.SIGTERM and record.launched_ranks()) or [record.pid]
             reached = int(kill_group(record.pid, number)) if whole_group else sum(kill(pid, number) for pid in pids)
+            if whole_group and self._launcher.shell_mark:
+                send_signals(Signal(pid, number) for pid in self._programs_of_shell(record))
         elif whole_group:
             # The group's number may have been given to another group since, so signal only descendants of the keeper.
             members = [pid for pid, group in descendants(os.getpid()).items() if group == record.pid]
@@ -394,6 +396,17 @@ class Keeper:
         else:
             reached = 0
         connection.send({"type": "signalled", "id": request_id(request), "reached": reached})
+
+    def _programs_of_shell(self, record: Record) -> list[int]:
+        """The processes of a worker that are in the process group of its shell instead of its own."""
+        below = self._descendants() or {}
+        groups = {below[pid] for pid in self._of_shell(below)}
+        return [pid for pid, group in below.items() if group in groups and marks.mark_on(pid) == record.mark]
+
+    def _of_shell(self, pids: Iterable[int]) -> set[int]:
+        """Those of these processes that belong to a command's shell, and not to a worker."""
+        mark = self._launcher.shell_mark
+        return {pid for pid in pids if marks.mark_on(pid) == mark} if mark else set()
 
     def _on_list(self, connection: Connection, request: Message) -> None:
         for record in self._records:
@@ -406,7 +419,9 @@ class Keeper:
         connection.send({"type": "acknowledged", "id": request_id(request)})
 
     def _on_stop(self, connection: Connection, request: Message) -> None:
-        if not flag(request, "save", True):
+        if flag(request, "succeeded"):
+            self._writer.succeed(time.monotonic())
+        elif not flag(request, "save", True):
             self._writer.skip(time.monotonic())
         deadline = time.monotonic() + seconds(request, "grace")
         self._begin_stop(deadline, flag(request, "final", True), interrupt=flag(request, "interrupt"))
@@ -464,8 +479,11 @@ class Keeper:
         self._stop.hasten(deadline, final)
 
     def _reached_by_interrupt(self, workers: set[int]) -> list[int]:
-        """The members of these workers' process groups that don't ignore SIGINT, and all launched ranks."""
-        members = [pid for pid, group in (self._descendants() or {}).items() if group in workers]
+        """The members of the workers' and the shell's groups that don't ignore SIGINT, and all launched ranks."""
+        below = self._descendants() or {}
+        # A worker passes the signal on to its shell. Without a worker, nothing reaches the shell.
+        groups = workers | self._of_shell(below) if workers else set()
+        members = [pid for pid, group in below.items() if group in groups]
         launched = [pid for ranks in self._records.launched_ranks().values() for pid in ranks]
         return [*(pid for pid in members if not ignores(pid, signal.SIGINT)), *launched]
 
@@ -484,6 +502,8 @@ class Keeper:
         if below is not None:
             # The standby processes stay for the restart that follows.
             ignored, spared = self._failed_endings() - awaited, self._launcher.standbys.pids() | self._writer.pids
+            if not stop.final:
+                ignored |= self._of_shell(below)
             below = {pid: group for pid, group in below.items() if pid not in ignored and not {pid, group} & spared}
             if self._writer.pids and not (below or awaited or self._records.living):
                 below = None
@@ -491,7 +511,7 @@ class Keeper:
         commands = {pid: command_of(pid) for pid in below or () if pid not in workers}
         cleaners = {pid for pid, command in commands.items() if is_resource_tracker(command)}
         loggers = {pid: parent_of(pid) for pid in commands if logger_packages.is_logger_command(commands[pid])}
-        alive = Alive(workers, self._records.stores(), below, has_ranks, cleaners, loggers)
+        alive = Alive(workers, self._records.stores(), below, has_ranks, cleaners, loggers, self._of_shell(below or ()))
         is_over = stop.over(now, alive)
         if stop.final and (is_over or not alive.workers):
             self._writer.finish(now)
