@@ -55,12 +55,7 @@ def content_of(leaf: object) -> object:
 
 
 def count_notes(terminal: str) -> int:
-    """Leaves out the warning about the recipes' own text log, which does have the lines of repeated steps twice."""
-    return (
-        terminal.count("note:")
-        + terminal.count("Not restored")
-        - terminal.count("losses.txt may have some lines twice")
-    )
+    return terminal.count("note:") + terminal.count("Not restored")
 
 
 def check_same_files(out: Path, plain: Path) -> None:

@@ -7,7 +7,7 @@ import sqlite3
 
 import pytest
 
-from support.trials import KILLED, check_same_tree, leave_on_disk, notes, read, tree, write
+from support.trials import ABORTED, KILLED, check_same_tree, leave_on_disk, notes, read, tree, write
 
 # The forward pass is a moment for a kill, between a step's write and the next snapshot.
 MOMENT = "torch.no_grad()(model[0])(torch.ones(4))"
@@ -115,6 +115,7 @@ def lines_of(path):
     return found
 
 
+ACCEPTS = {"SEAMARK_ACCEPT_DIFFERENCE": "1"}
 NO_REPLAY = "from seamark._base import ladder; ladder.LONGEST_REPLAY = 0\n"
 
 
@@ -131,12 +132,15 @@ def test_a_stream_has_each_step_once(trial, tmp_path, script, mode):
 
 
 @pytest.mark.parametrize("mode", ["wt", "at"])
-def test_without_a_replay_both_parts_of_a_stream_are_kept_and_named(trial, tmp_path, script, mode):
+def test_without_a_replay_a_stream_stops_the_job_or_is_kept_in_two_parts(trial, tmp_path, script, mode):
     write_stream(script, mode, NO_REPLAY)
     out = tmp_path / "run"
     assert trial(out, script, kill_at=18) == KILLED
     assert said(out, "a.gz, which stays open")
-    assert trial(out, script) == 0
+    first = (out / "a.gz").read_bytes()
+    assert trial(out, script) == ABORTED, read(out)
+    assert [path.read_bytes() for path in out.glob("a.gz*")] == [first]
+    assert trial(out, script, variables=ACCEPTS) == 0
     (earlier,) = out.glob("a.gz.before-step-*")
     step = int(earlier.name.rpartition("-")[2])
     assert (lines_of(earlier), lines_of(out / "a.gz")) == (list(range(6)), list(range(step, 12)))
@@ -159,7 +163,7 @@ def test_a_stream_comes_back_if_the_setup_fails_and_survives_a_kill_in_it(trial,
     assert trial(out, script, variables={"FAULT": "1 / 0"}) == 1
     assert (out / "a.gz").read_bytes() == first
     assert trial(out, script, variables={"FAULT": "os.kill(os.getpid(), 9)"}) == KILLED
-    assert trial(out, script) == 0
+    assert trial(out, script, variables=ACCEPTS) == 0
     assert [path.read_bytes() for path in out.glob("a.gz.*")] == [first]
 
 
@@ -178,12 +182,12 @@ def test_the_finished_stream_of_an_earlier_loop_stays_whole(trial, tmp_path, scr
     assert not list(out.glob("0.gz.*"))
 
 
-def test_a_log_that_was_rotated_after_the_snapshot_is_not_overwritten(trial, tmp_path, script):
+def test_a_log_that_was_rotated_after_the_snapshot_has_each_line_once(trial, tmp_path, script):
     handler = "logging.handlers.RotatingFileHandler('a.log', maxBytes=450, backupCount=9)"
     set_up = f"import logging.handlers; (log := logging.getLogger('a')).addHandler({handler})"
     write(script, set_up, step=f"log.error('%099d', 4 * epoch + step); {MOMENT}")
     killed_once(trial, out := tmp_path / "run", script, kill_at=15)
-    assert {int(line) for path in out.glob("a.log*") for line in path.read_text().split()} == set(range(12))
+    assert sorted(int(line) for path in out.glob("a.log*") for line in path.read_text().split()) == list(range(12))
 
 
 def test_closed_event_files_stay(trial, tmp_path, script):

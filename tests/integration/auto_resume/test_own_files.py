@@ -10,7 +10,7 @@ import pytest
 
 from seamarkd.cli import stored_runs
 from support.curves import curves_in
-from support.trials import KILLED, check_same_tree, leave_on_disk, notes, read, write
+from support.trials import KILLED, check_same_tree, leave_on_disk, read, write
 
 MOMENT = "torch.no_grad()(model[0])(torch.ones(4))"
 NATIVE_WRITERS = {
@@ -67,13 +67,12 @@ def test_a_log_is_continued_behind_a_symlink_that_the_user_has_left(trial, tmp_p
     assert (out / moved).is_symlink()
 
 
-def test_a_log_that_is_no_longer_the_one_of_the_run_is_not_cut(trial, tmp_path, script):
+def test_a_log_that_is_no_longer_the_one_of_the_run_is_kept_and_written_again(trial, tmp_path, script):
     write(script, "log = open('log.txt', 'w')", step="print(epoch, step, file=log, flush=True)")
     leave_on_disk(trial, out := tmp_path / "a", script)
     (out / "log.txt").write_text(other := "a line of another experiment\n" * 3)
-    assert trial(out, script) == 0, read(out)
-    assert read(out, "log.txt").startswith(other)
-    assert any("log.txt no longer begins with" in note for note in notes(out))
+    assert [trial(out, script, restarts_freely=True) for _ in range(2)][-1] == 0, read(out)
+    assert read(out, "log.txt") == other + "".join(f"{epoch} {step}\n" for epoch in range(3) for step in range(4))
 
 
 def test_a_remark_that_the_user_adds_to_the_log_of_a_stopped_run_is_kept(trial, tmp_path, script):
@@ -85,8 +84,10 @@ def test_a_remark_that_the_user_adds_to_the_log_of_a_stopped_run_is_kept(trial, 
         log.write("looks fine\n")
     os.utime(out / "log.txt", (0, time.time() + 3_600))
     assert trial(out, script) == 0, read(out)
-    assert len(read(out, "log.txt").splitlines()) == 12
-    assert [path.read_text().endswith("looks fine\n") for path in out.glob("log.txt.before-step-*")] == [True]
+    lines = read(out, "log.txt").splitlines()
+    lines.remove("looks fine")
+    assert lines == [f"{epoch} {step}" for epoch in range(3) for step in range(4)]
+    assert not list(out.glob("log.txt.*"))
 
 
 def test_starting_from_scratch_keeps_what_a_resume_had_set_aside(trial, tmp_path, script):

@@ -1,4 +1,4 @@
-"""Several ranks append to one table. After a kill it has each row once, or the terminal names it."""
+"""Several ranks append to one table. After a kill it has each row once."""
 
 import pytest
 
@@ -21,25 +21,21 @@ for rank in range(2):
 for step in range(12):
     model(torch.ones(2)).sum().backward()
     optimizer.step()
-    if dist.get_rank() == 0:
+    if dist.get_rank() == 0 or sys.argv[1] == "in each step":
         log(step)
     dist.barrier()
     if (step, dist.get_rank(), os.environ["TORCHELASTIC_RESTART_COUNT"]) == (7, 1, "0"):
-        if sys.argv[1] == "in a step too":
-            log(-2)
         os.kill(os.getpid(), 9)
 dist.destroy_process_group()
 """
 
 
-@pytest.mark.parametrize("second_rank_writes", ["in the setup", "in a step too"])
+@pytest.mark.parametrize("second_rank_writes", ["in the setup", "in each step"])
 def test_a_table_of_two_ranks(tmp_path, second_rank_writes):
     (script := tmp_path / "train.py").write_text(SCRIPT)
     more = {"script": script, "arguments": (second_rank_writes,), "prefix": ("env", "--chdir", str(tmp_path))}
     with standalone(tmp_path / "job", "--nproc-per-node", "2", "--auto-resume", **more) as run:
         assert run.finish(150) == 0, run.text()
         assert "resumed from step" in run.text()
-        assert ("table.jsonl may have some lines twice" in run.text()) == (second_rank_writes == "in a step too")
-    if second_rank_writes == "in the setup":
-        rows = [f'{{"step": {step}}}' for step in (-1, -1, *range(12))]
-        assert (tmp_path / "table.jsonl").read_text().splitlines() == rows
+    steps = sorted([*range(12)] * (2 if second_rank_writes == "in each step" else 1))
+    assert (tmp_path / "table.jsonl").read_text().splitlines() == [f'{{"step": {step}}}' for step in (-1, -1, *steps)]

@@ -11,7 +11,10 @@ hiding        the outputs that repeated code must not see
 rerun         finds the files that the top of an epoch writes wrongly when it runs again
 aside         deletes, truncates and overwrites the script's files, and keeps what it takes away
 provisional   keeps what the repeated steps change, until the verdict on their resume
-logs          truncates logs to the restored step
+logs          follows the files that grow, and takes them back to the restored step
+appends       records the ranges of bytes that the run appends
+cutter        takes a rank's ranges out of a log
+ranges        the pure rule that finds them in a file
 logger_steps  counts the points of a logger that numbers them itself
 writers       continues, keeps or names the other files that are being written
 versions      detects other writers, and preserves the files that repeated code reads

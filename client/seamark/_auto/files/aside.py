@@ -15,11 +15,13 @@ import os
 import shutil
 import tempfile
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import pairwise
 from pathlib import Path
 
 import msgspec
 
+from seamark._auto.files.ranges import Span
 from seamark._auto.record.events import RunRecord
 from seamark._auto.record.names import DIRECTORY, checksum
 from seamark._auto.record.pieces import IN_RUN, Piece, described_in, name_beside
@@ -88,18 +90,28 @@ class Aside:
 
         The bytes behind ``repeated_from`` are not kept, because code that has run again has written them twice.
         """
+        return self.cut_out(path, [Span(start, end)], repeated_from=repeated_from)
+
+    def cut_out(self, path: str, spans: Sequence[Span], *, repeated_from: int | None, is_proven: bool = False) -> int:
+        """Like `cut`, for several ascending spans. If they are proven to be the run's, no other writer is suspected."""
         self.before_change(path)
         with io.FileIO(path, "r+") as file:
-            if start < (last := min(end, end if repeated_from is None else repeated_from)):
-                piece = self._new_piece(path, start=start)
+            taken = spans if repeated_from is None else [Span(start, min(end, repeated_from)) for start, end in spans]
+            if any(start < end for start, end in taken):
+                piece = self._new_piece(path, start=spans[0].start)
+                piece.is_foreign &= not is_proven
                 with self._create(lambda: self.file_of(piece).open("xb")) as kept:
-                    kept.writelines(
-                        os.pread(file.fileno(), min(BLOCK, last - at), at) for at in range(start, last, BLOCK)
-                    )
+                    kept.writelines(_blocks(file.fileno(), taken))
                 self._describe(piece)
                 self._cuts.setdefault(path, []).append(piece)
-            file.seek(end)
-            return file.truncate(start + os.pwrite(file.fileno(), file.readall(), start))
+            size = spans[0].start
+            for block in _blocks(file.fileno(), (Span(one.end, other.start) for one, other in pairwise(spans))):
+                size += os.pwrite(file.fileno(), block, size)
+            # Another job may append meanwhile.
+            file.seek(spans[-1].end)
+            while block := file.read(BLOCK):
+                size += os.pwrite(file.fileno(), block, size)
+            return file.truncate(size)
 
     def overwrite(self, path: str, content: bytes) -> None:
         """Gives a file other content in place, so that open descriptors and mappings see it."""
@@ -246,6 +258,12 @@ class Aside:
         others = [each.stat() for each in related if each != path]
         own = path.stat().st_size - piece.start if path.exists() else 0
         return max(own, 0) + sum(each.st_size for each in others if each.st_mtime >= piece.at - 1)
+
+
+def _blocks(descriptor: int, spans: Iterable[Span]) -> Iterator[bytes]:
+    for start, end in spans:
+        for at in range(start, end, BLOCK):
+            yield os.pread(descriptor, min(BLOCK, end - at), at)
 
 
 def fill(path: str, blocks: Iterable[bytes]) -> None:

@@ -1,131 +1,40 @@
-"""Truncates the script's logs to the restored step, so that each step appears in them once.
+"""Takes the script's logs back to the restored step, so that each step appears in them once.
 
-A log opened with "w" would lose its lines, so it is opened for appending until training resumes. A log opened with "a"
-may also contain lines from other jobs. So each write updates the file's `Tail`, and no bytes outside it are removed.
+A log opened with "w" would lose its lines, so it is opened for appending until training resumes. Each write is recorded
+in `Appends`, and a resume takes out the ranges that came after its snapshot. The lines of other writers stay.
 """
 
 from __future__ import annotations
 
 import contextlib
 import fcntl
-import glob
 import io
-import itertools
 import os
 import re
 import stat
-import struct
 import time
 import weakref
 import zlib
-from collections.abc import Callable, Iterable, Mapping
-from typing import Any, Literal, NamedTuple
+from collections.abc import Callable, Collection, Mapping
+from typing import Any, Literal
 
+from seamark._auto.files.appends import Appends
 from seamark._auto.files.aside import BLOCK, EVENTS, Aside, fill_from
+from seamark._auto.files.cutter import LogCutter
 from seamark._auto.files.journal import Journal
 from seamark._auto.files.parent_files import ParentFiles
-from seamark._auto.phases import ScriptPosition
+from seamark._auto.files.ranges import NUMBERS, START, LogPoint, shape_of
+from seamark._auto.phases import REPLAY, ScriptPosition
 from seamark._auto.record.events import Marked, RunRecord
-from seamark._auto.record.names import checksum
 from seamark._auto.record.pieces import Piece
 from seamark._base.shown_paths import shown_path
+from seamark._state.known_losses import note_lost
 from seamark._worker.connection.notices import some, tell_user
 
 MOST_FILES, END_BYTES = 1_000, 256
-TABLES = (".csv", ".tsv", ".jsonl", ".ndjson", ".json")
-"""The suffixes that make a file with the mode "a" a log even if training appends no line to it."""
+NO_MARKERS = (".csv", ".tsv", ".jsonl", ".ndjson", ".json")
+"""The suffixes of files whose first line is a row, and not a marker by which the script fails only once."""
 NUMBER = re.compile(rb"(^|[,;\t])-?\d")
-DIGIT = re.compile(rb"\d")
-TAILS, SLOTS, SLOT = "tails", 4_096, struct.Struct("<dIIqqq")
-
-
-class Tail(NamedTuple):
-    """The last bytes of a file that one rank has appended without any other writer in between. It is a stored format.
-
-    Attributes:
-        file: a checksum of the path, which also chooses its slot in the file ``tails``.
-        first: the size of the file before the run has appended anything.
-    """
-
-    at: float
-    file: int
-    rank: int
-    first: int
-    start: int
-    end: int
-
-    def after_write(self, size: int, count: int, now: float) -> Tail:
-        """Returns the tail after ``count`` bytes are appended to a file of ``size`` bytes."""
-        return self._replace(at=now, start=self.start if self.start <= size <= self.end else size, end=size + count)
-
-    def covers(self, start: int, size: int) -> bool:
-        """Whether this rank wrote all bytes from ``start`` to the end of a file of ``size`` bytes."""
-        return self.start <= start <= size <= self.end
-
-
-class Tails:
-    """Stores each log's `Tail` in host memory and next to the run record. A stale tail only prevents truncation."""
-
-    def __init__(self, record: RunRecord) -> None:
-        self._record, self._known, self._has_disk = record, dict[str, Tail](), False
-        self._tables = [record.area.table()] if record.area else []
-
-    def get(self, path: str) -> Tail | None:
-        """The tail of a file, if this rank has appended to it last."""
-        if path not in self._known and (newest := self._newest(path)) and newest.rank == self._record.rank:
-            self._known[path] = newest
-        return self._known.get(path)
-
-    def of_neighbour(self, path: str) -> Tail | None:
-        """The tail of a file, if another rank of this host has appended to it last."""
-        first = self._record.rank - int(os.environ.get("LOCAL_RANK", "0"))
-        neighbours = set(range(first, first + int(os.environ.get("LOCAL_WORLD_SIZE", "1")))) - {self._record.rank}
-        newest = None if path in self._known else self._newest(path)
-        return newest if newest and newest.rank in neighbours else None
-
-    def _newest(self, path: str) -> Tail | None:
-        file = checksum(self._record.portable(path))
-        slots = (os.pread(table, SLOT.size, at).ljust(SLOT.size, b"\0") for table, at in self._places(file))
-        newest = max((Tail(*SLOT.unpack(slot)) for slot in slots), default=None)
-        return newest if newest and newest.file == file else None
-
-    def before_write(self, path: str, size: int, count: int) -> None:
-        """Records an upcoming write. The process may be killed first, so a file can be shorter than its tail says."""
-        tail = self.get(path) or Tail(0, checksum(self._record.portable(path)), 0, size, size, size)
-        self._known[path] = tail = tail.after_write(size, count, time.time())._replace(rank=self._record.rank)
-        for table, at in self._places(tail.file):
-            os.pwrite(table, SLOT.pack(*tail), at)
-
-    def export(self) -> list[str]:
-        """Returns this host's tails for `adopt`. With a bucket, they would otherwise end with the job."""
-        slots = b"".join(os.pread(table, SLOTS * SLOT.size, start) for table, start in self._tables[:1])
-        return [slot.hex() for at in range(0, len(slots), SLOT.size) if any(slot := slots[at : at + SLOT.size])]
-
-    def adopt(self, exported: list[str]) -> None:
-        """Takes over the tails of an earlier job on this host."""
-        for text, (table, start) in itertools.product(exported, self._tables[:1]):
-            with contextlib.suppress(OSError, ValueError, struct.error):
-                tail = Tail(*SLOT.unpack(bytes.fromhex(text)))
-                if not any(os.pread(table, SLOT.size, at := start + tail.file % SLOTS * SLOT.size)):
-                    os.pwrite(table, SLOT.pack(*tail), at)
-
-    def _places(self, file: int) -> list[tuple[int, int]]:
-        if self._record.local_places and not self._has_disk:
-            self._has_disk = True
-            with contextlib.suppress(OSError):
-                self._tables.append((os.open(f"{self._record.places[0]}/{TAILS}", os.O_RDWR | os.O_CREAT, 0o666), 0))
-        return [(table, start + file % SLOTS * SLOT.size) for table, start in self._tables]
-
-
-def without_tails_of(paths: Iterable[str], exported: list[str]) -> list[str]:
-    """Returns a result of `Tails.export` without the tails of these portable paths."""
-    files = set(map(checksum, paths))
-    kept = []
-    for text in exported:
-        with contextlib.suppress(ValueError, struct.error):
-            if Tail(*SLOT.unpack(bytes.fromhex(text))).file not in files:
-                kept.append(text)
-    return kept
 
 
 class Logs:
@@ -148,7 +57,15 @@ class Logs:
         self._aside, self._parent = aside, parent
         self._of_parent: dict[str, int] = {}
         """The sizes to which the parent's logs are cut if the script writes to them."""
-        self._record, self._journal, self._note_write, self._tails = record, journal, note_write, Tails(record)
+        self._record, self._journal, self._note_write = record, journal, note_write
+        self._appends = Appends(record)
+        self._cutter = LogCutter(record, self._appends, aside)
+        self._followed: weakref.WeakSet[Any] = weakref.WeakSet()
+        self._unrecorded = set(journal.marks["unrecorded"])
+        self._contended = {path for path, ranks in journal.writers.items() if len(ranks) > 1}
+        """The files that another rank may cut while this one writes."""
+        self._first_lines: dict[str, tuple[bytes, LogPoint]] = {}
+        """The line that each possible marker has got after the point from which the run has resumed."""
         self._open: weakref.WeakValueDictionary[str, Any] = weakref.WeakValueDictionary()
         self._truncated, self._appended, self._new = set[str](), set[str](), set[str]()
         """The files that this process has opened with "w", opened with "a", and made."""
@@ -160,8 +77,8 @@ class Logs:
         self._ends: dict[str, int] = {}
         self._spared: dict[str, int] = {}
         """The size of each file before the code that runs again has opened it."""
-        self._after_earlier_loop: dict[str, tuple[int, int]] = {}
-        """For each log, the range of the bytes that were written between the first and the latest end of a loop."""
+        self._after_earlier_loop: dict[str, tuple[LogPoint, LogPoint]] = {}
+        """For each log, the points at which a loop has ended first and last."""
         self.named_as_lost: list[str] = []
         """The logs of which the user knows that a new machine lacks some lines."""
 
@@ -187,13 +104,16 @@ class Logs:
         self._open[path] = file
         self._new.update([path] * is_new)
         (self._appended if "a" in mode else self._truncated).add(path)
-        if "a" in mode and (path in self._truncated or path.endswith(TABLES)):
-            self._mark(path, "log" if path in self._truncated else "table")
+        if "a" not in mode:
+            self._appends.end_range(path)
+        elif path in self._truncated:
+            self._take_for_log(path)
+        elif path.endswith(NO_MARKERS):
+            self._mark(path, "table")
         if "a" in mode or path in self._sizes:
             self._changed.add(path)
-        if "a" in mode or (path in self._spared and ("b" not in mode or path.endswith(".csv"))):
-            buffer = getattr(file, "buffer", file)
-            self._follow_writes(path, getattr(buffer, "raw", buffer), is_text="b" not in mode)
+        if "a" in mode or path in self._spared or path in self._marked or self._journal.is_log(path):
+            self._follow_writes(path, file)
         self._continue_parent(path)
 
     def add_event_file(self, path: str, writer: Any) -> None:
@@ -208,12 +128,17 @@ class Logs:
         """Notes that the present stage writes the open files and the logs, without opening them."""
         for path in self._open_paths() | self._marked:
             self._note_write(path)
+        with contextlib.suppress(OSError):
+            self._appends.follow_rank()
+            self._appends.attach_disk()
 
     def sizes(self) -> dict[str, int]:
         """Flushes the logs, and returns their sizes by path for ``Metadata.logs``."""
         are_open = self._open_paths()
+        if self._position.phase not in REPLAY:
+            self._contended.clear()
         for path in are_open & (self._truncated | self._new):
-            self._mark(path, "log")
+            self._take_for_log(path)
         while self._with_first_line:
             self._mark(self._with_first_line.pop(), "table")
         changed, self._changed = self._changed | are_open, set(are_open)
@@ -223,6 +148,8 @@ class Logs:
             with contextlib.suppress(OSError, ValueError):
                 self._flush(path)
                 self._measure(path)
+                if path not in self._appended:
+                    self._check_sole_writer(path, self._sizes[path])
         return {self._record.portable(path): size for path, size in self._sizes.items()}
 
     def ends(self) -> dict[str, int]:
@@ -249,10 +176,10 @@ class Logs:
         missing = saved.keys() & ends.keys()
         for piece in self._aside.taken_since(snapshot_at):
             with contextlib.suppress(OSError, ValueError):
-                if piece.path in missing and self._put_back(piece, saved[piece.path], ends[piece.path]):
+                if piece.path in missing and self._put_back(piece, saved[piece.path], ends[piece.path], snapshot_at):
                     missing.remove(piece.path)
 
-    def _put_back(self, piece: Piece, size: int, end: int) -> bool:
+    def _put_back(self, piece: Piece, size: int, end: int, snapshot_at: float) -> bool:
         """Fills a log up to ``size`` bytes from ``piece``, if it then has the checksum ``end``. Returns if it did."""
         path = self._record.absolute(piece.path)
         if piece.start >= size:
@@ -264,73 +191,122 @@ class Logs:
             return False
         if os.path.exists(path):
             self._flush(path)
-            self._cut_back(path, piece.start)
+            self._cut_back(path, LogPoint(piece.at, piece.start), is_same=True)
         with io.FileIO(path, "a") as raw, io.BufferedWriter(raw) as file:
             # Another writer's lines may have prevented the cut.
             if file.tell() != piece.start:
                 return False
-            self._tails.before_write(path, piece.start, len(lines))
+            self._appends.before_write(path, piece.start, lines, at=snapshot_at)
+            self._appends.end_range(path)
             file.write(lines)
         return True
 
     def resume(
         self, saved: Mapping[str, int], ends: Mapping[str, int], snapshot_at: float, *, is_of_parent: bool = False
     ) -> None:
-        """Truncates the logs to ``saved``, a result of `sizes`, and warns about logs that may have duplicate lines."""
+        """Takes the logs back to ``saved``, a result of `sizes`. One that lacks earlier lines is a known loss."""
         sizes = {self._record.absolute(path): size for path, size in saved.items()}
-        doubled: list[str] = []
-        replaced: list[str] = []
         self._ends |= {self._record.absolute(path): end for path, end in ends.items()}
+        lacking: list[str] = []
         for path in sorted(sizes.keys() | self._spared.keys() | self._earlier_logs()):
             with contextlib.suppress(OSError, ValueError):
                 self._flush(path)
-                # The saved sizes may lack a file that was opened and closed between two snapshots.
-                is_finished = path not in sizes and os.path.getmtime(path) <= snapshot_at
                 if self._parent.is_unchanged(path) or (is_of_parent and path in sizes):
-                    if path in sizes or (not is_finished and path in self._journal.marks["events"]):
+                    is_later = path not in sizes and os.path.getmtime(path) > snapshot_at
+                    if path in sizes or (is_later and path in self._journal.marks["events"]):
                         self._of_parent[path] = self._sizes[path] = sizes.get(path, 0)
                     continue
                 self._note_write(path)
-                if self._has_other_beginning(path, sizes.get(path)):
-                    (doubled if _is_rotated(path) else replaced).append(path)
-                    self._go_on(path)
-                    continue
-                try:
-                    doubled += [path] * (not is_finished and not self._cut_back(path, sizes.get(path)))
-                except OSError:
-                    doubled += [path] * os.path.exists(path)
+                if not self._resume_log(path, LogPoint(snapshot_at, sizes.get(path))):
+                    lacking.append(path)
                 self._go_on(path)
         for path in list(self._open) if self._of_parent else ():
             self._continue_parent(path)
+        self._cut_logs_of_others(sizes.keys() | self._spared.keys(), LogPoint(snapshot_at, None))
         self._spared.clear()
         self._note_absent_curves(sizes)
-        doubled = [path for path in doubled if path not in self.named_as_lost]
-        if replaced := [path for path in replaced if path not in self.named_as_lost]:
-            tell_user(
-                f"{some([*map(shown_path, replaced)], ', ')} no longer begins with the lines that the run has "
-                "written, so the resume takes nothing out of it, and the new lines follow at its end"
-            )
-        if short := [path for path in doubled if _is_short(path, sizes.get(path, 0))]:
-            tell_user(f"the run resumes, but lines that it had written are missing from {some(short, ', ')}")
-        if doubled := [path for path in doubled if path not in short]:
-            rotated = ", as may the copies that rotation makes" * any(map(_is_rotated, doubled))
-            tell_user(f"the script was restarted, so {some(doubled, ', ')} may have some lines twice{rotated}")
+        self._report([path for path in lacking if path not in self.named_as_lost])
 
-    def _has_other_beginning(self, path: str, size: int | None) -> bool:
-        """Whether a rotation or another writer has replaced the ``size`` bytes that a log had at the snapshot."""
-        if not size or path not in self._ends:
+    def _resume_log(self, path: str, point: LogPoint) -> bool:
+        """Takes a log back to ``point``, and returns whether it has the lines from before."""
+        size = os.path.getsize(path)
+        is_same = point.size is not None and size >= point.size
+        if is_same and path in self._ends:
+            is_same = _end_of(path, point.size or 0) == self._ends[path]
+        if path in self._journal.marks["events"]:
+            if point.size and is_same:
+                self._truncate(path, point.size)
+            elif not point.size and (point.size == 0 or os.path.getmtime(path) > point.at):
+                self._aside.remove(path)
+            return True
+        if not self._journal.is_log(path):
+            self._resume_other_file(path, point)
+            return True
+        is_lacking = bool(point.size) and not is_same and path not in self._unrecorded
+        if is_lacking and self._cutter.lacks_lines(path, point, self._old_size(path)):
             return False
-        return os.path.getsize(path) >= size and _end_of(path, size) != self._ends[path]
+        self._cut_back(path, point, is_same=is_same)
+        return True
+
+    def _resume_other_file(self, path: str, point: LogPoint) -> None:
+        """Takes the repeated setup's lines out of a file that is no log so far, and remembers a possible marker."""
+        journal = self._journal
+        # A setup that was cut short may continue a download, and a script may count its starts with single bytes.
+        is_repeated = path in self._spared and journal.has_updated and path not in journal.marks["input"]
+        if is_repeated and self._old_size(path) and (journal.is_changed_after(path, 0) or _last_lines(path)):
+            self._cutter.cut_this_attempt(path, self._spared[path])
+        if journal.is_changed_after(path, 0) and self._cutter.has_later_lines(path, point):
+            self._first_lines[path] = _last_lines(path), point
+
+    def _cut_back(self, path: str, point: LogPoint, *, is_same: bool) -> None:
+        """Takes out this rank's lines after ``point``. ``is_same`` says whether the bytes before it are unchanged."""
+        if point.size is not None and is_same and self._is_cut_whole(path):
+            self._cutter.cut_all(path, point, os.path.getsize(path), self._spared.get(path))
+        else:
+            self._cutter.cut(path, point, self._old_size(path), floor=point.size if is_same else None)
+        self._remove_if_unused(path)
+
+    def _is_cut_whole(self, path: str) -> bool:
+        """Whether a log that the script has emptied may have lines of the job for which no ranges are known."""
+        is_shared = path in self._appended and len(self._journal.writers.get(path, ())) > 1
+        if path not in self._truncated or is_shared:
+            return False
+        return path in self._unrecorded or self._cutter.may_have_unknown_lines(path, self._old_size(path))
+
+    def _cut_logs_of_others(self, done: Collection[str], point: LogPoint) -> None:
+        """Takes this rank's lines out of the files that it has not made, or that had no line at ``point``."""
+        for path in sorted(self._journal.first.keys() - done):
+            with contextlib.suppress(OSError, ValueError):
+                if not self._cutter.has_later_lines(path, point) or self._parent.is_unchanged(path):
+                    continue
+                if self._journal.is_log(path):
+                    self._cutter.cut(path, point, self._old_size(path))
+                    self._remove_if_unused(path)
+                else:
+                    self._resume_other_file(path, point)
+
+    def _report(self, lacking: list[str]) -> None:
+        # A log that this process has made anew may be whole on another host.
+        if absent := [shown_path(path) for path in lacking if path in self._new]:
+            tell_user(f"the run resumes, but lines that it had written are missing from {some(absent, ', ')}")
+        for path in lacking:
+            if path not in self._new:
+                note_lost(f"the earlier lines of {shown_path(path)}")
+        self._cutter.name_doubts()
+
+    def _old_size(self, path: str) -> int:
+        return self._spared.get(path, 0 if path in self._new else os.path.getsize(path))
 
     def take_over(self, path: str) -> None:
         """Continues behind the lines that a log has got from the run's parent."""
         if (file := self._open.get(path)) and not file.closed:
             file.seek(0, os.SEEK_END)
             self._mark(path, "log")
-        self._tails.before_write(path, os.path.getsize(path), 0)
+        self._appends.end_range(path)
         self._changed.add(path)
 
     def _go_on(self, path: str) -> None:
+        self._appends.end_range(path)
         self._measure(path)
         self._stop_appending(path)
         self._note_header(path)
@@ -373,14 +349,16 @@ class Logs:
                 if header and not NUMBER.search(header) and header not in rows:
                     self._headers[path] = header
 
-    def pass_loop(self, saved: Mapping[str, int]) -> None:
+    def pass_loop(self, saved: Mapping[str, int], ended_at: float) -> None:
         """Notes the `sizes` from the end of a loop that has ended again. Its lines stay if the next one starts over."""
         self.flush()
         self._after_earlier_loop = {}
         for path, size in saved.items():
             with contextlib.suppress(OSError):
                 path = self._record.absolute(path)
-                self._after_earlier_loop[path] = size, max(size, os.path.getsize(path))
+                self._appends.end_range(path)
+                last = LogPoint(time.time(), max(size, os.path.getsize(path)))
+                self._after_earlier_loop[path] = LogPoint(ended_at, size), last
 
     def start_over(self, *, is_from_start: bool) -> None:
         """Removes the lines of earlier attempts when there is no state to restore.
@@ -388,34 +366,37 @@ class Logs:
         Args:
             is_from_start: False if the script may resume from its own checkpoint, and so needs its appended lines.
         """
-        doubled: list[str] = []
-        for path in sorted(self._spared.keys() | self._earlier_logs()):
+        paths = self._spared.keys() | self._earlier_logs() | self._after_earlier_loop.keys()
+        for path in sorted(paths):
             with contextlib.suppress(OSError, ValueError):
                 self._flush(path)
-                tail, size = self._tails.get(path), os.path.getsize(path)
                 if is_from_start and path in self._after_earlier_loop:
                     self._cut_to_earlier_loop(path, *self._after_earlier_loop[path])
                 elif path in self._journal.marks["events"] and is_from_start:
                     self._aside.remove(path)
+                elif path in self._truncated and (self._is_cut_whole(path) or not self._cutter.knows_start(path)):
+                    self._cutter.cut_all(path, START, self._spared.get(path, 0), self._spared.get(path))
                 elif path in self._truncated:
-                    self._remove_bytes(path, 0, self._spared.get(path, 0))
-                elif is_from_start and self._journal.is_log(path) and tail and tail.covers(tail.first, size):
-                    end = self._spared.get(path, size)
-                    self._remove_bytes(path, self._after_header(path, tail.first, end), end)
-                elif is_from_start and self._journal.is_log(path) and tail and tail.first < size:
-                    doubled.append(path)
+                    self._cutter.cut_earlier_attempts(path, self._old_size(path), floor=0)
+                elif is_from_start and self._journal.is_log(path):
+                    self._cutter.cut_earlier_attempts(path, self._old_size(path), floor=self._header_size(path))
+                    self._remove_if_unused(path)
+                elif is_from_start:
+                    self._resume_other_file(path, START)
+                self._appends.end_range(path)
                 self._stop_appending(path)
-        if doubled:
-            tell_user(f"the script was restarted, so {some(doubled, ', ')} may have some lines twice")
+        if is_from_start and not self._after_earlier_loop:
+            self._cut_logs_of_others(paths, START)
+        self._cutter.name_doubts()
         self._spared.clear()
         self._note_absent_curves({})
 
-    def _cut_to_earlier_loop(self, path: str, start: int, end: int) -> None:
-        tail = self._tails.get(path)
-        size = os.path.getsize(path)
-        is_own = path in self._truncated or path in self._journal.marks["events"]
-        if end <= size and (is_own or (self._journal.is_log(path) and tail and tail.covers(start, size))):
-            self._remove_bytes(path, start, end)
+    def _cut_to_earlier_loop(self, path: str, first: LogPoint, last: LogPoint) -> None:
+        if path in self._journal.marks["events"] or self._is_cut_whole(path):
+            if last.size is not None and last.size <= os.path.getsize(path):
+                self._cutter.cut_all(path, first, last.size, self._spared.get(path), until=last.at)
+        elif self._journal.is_log(path):
+            self._cutter.cut(path, first, self._old_size(path), until=last.at)
         self._measure(path)
 
     def _note_absent_curves(self, sizes: Mapping[str, int]) -> None:
@@ -424,66 +405,30 @@ class Logs:
             if not os.path.lexists(path):
                 self._sizes[path] = sizes.get(path, 0)
 
-    def _after_header(self, path: str, start: int, end: int) -> int:
-        """Returns the offset from which to remove a table's old rows.
-
-        The header is kept if this attempt saw the existing file, and therefore did not write a new header.
-        """
+    def _header_size(self, path: str) -> int:
+        """Returns the size of a table's header if it must stay: this attempt saw the file, and has written none."""
         with open(path, "rb") as file:
-            first = file.readline()
-            file.seek(end)
-            may_be_header = path.endswith((".csv", ".tsv")) or not (path.endswith(TABLES) or DIGIT.search(first))
-            is_header = not start and may_be_header and first != file.readline()
+            first = file.readline(BLOCK)
+        may_be_header = path.endswith((".csv", ".tsv")) or not (first.startswith(b"{") or NUMBERS.search(first))
         is_seen = path in self._spared or not self._journal.has_updated
-        return min(len(first), end) if is_header and is_seen and not NUMBER.search(first) else start
+        is_header = may_be_header and not NUMBER.search(first) and not self._cutter.is_written_again(path, first)
+        return len(first) if is_header and is_seen else 0
 
     def undo(self) -> None:
         """Removes what this attempt's setup code appended, after the logs turn out to belong to another run."""
         for path, size in self._spared.items():
             with contextlib.suppress(OSError, ValueError):
                 self._flush(path)
-                self._cut_own(path, size)
-
-    def _cut_back(self, path: str, size: int | None) -> bool:
-        """Truncates a log to ``size``, and returns whether it is now free of lines that would be repeated.
-
-        ``size`` is None if the log was started after the snapshot.
-        """
-        if path in self._journal.marks["events"]:
-            if size:
-                self._truncate(path, min(size, os.path.getsize(path)))
-            elif os.path.lexists(path):
-                self._aside.remove(path)
-            return True
-        if size is not None and path in self._truncated and size <= os.path.getsize(path):
-            self._truncate(path, size)
-            return True
-        if size is not None and (other := self._tails.of_neighbour(path)) and other.start <= size:
-            # All later lines are that rank's, which truncates the file or names it.
-            return True
-        tail = self._tails.get(path)
-        if self._journal.is_log(path) and tail:
-            return self._cut_own(path, tail.first if size is None else size)
-        if path in self._spared and self._journal.is_changed_after(path, 0):
-            self._cut_own(path, self._spared[path])
-        return os.path.getsize(path) == size or (size is None and path not in self._spared)
-
-    def _cut_own(self, path: str, start: int) -> bool:
-        tail, size = self._tails.get(path), os.path.getsize(path)
-        if tail and tail.covers(start, size):
-            self._remove_bytes(path, start, size)
-            return True
-        return size == start
+                self._cutter.cut_this_attempt(path, size)
 
     def _truncate(self, path: str, size: int) -> None:
         self._aside.cut(path, size, os.path.getsize(path), repeated_from=self._spared.get(path))
 
-    def _remove_bytes(self, path: str, start: int, end: int) -> None:
-        size = self._aside.cut(path, start, end, repeated_from=self._spared.get(path))
-        self._tails.before_write(path, size, 0)
-        # The script may write its header only if the file does not exist.
+    def _remove_if_unused(self, path: str) -> None:
+        """Removes an empty log that the run has made. The script may write its header only if there is no file."""
         first = self._journal.first.get(path)
-        if not size and first and first.is_new and path not in self._truncated | self._appended:
+        is_unused = path not in self._truncated | self._appended and not self._cutter.is_shared(path)
+        if first and first.is_new and is_unused and not os.path.getsize(path):
             self._aside.remove(path)
 
     def _earlier_logs(self) -> set[str]:
@@ -492,39 +437,100 @@ class Logs:
             path for path, first in journal.first.items() if first.rank == self._record.rank and journal.is_log(path)
         }
 
-    def _follow_writes(self, path: str, raw: Any, *, is_text: bool) -> None:
+    def _take_for_log(self, path: str) -> None:
+        """Makes a log of a file that this process has made or emptied, and records the lines that it has so far."""
+        if path in self._marked:
+            return
+        self._mark(path, "log")
+        file = self._open.get(path)
+        if (
+            file is None
+            or path in self._spared
+            or path in self._journal.marks["events"]
+            or _raw(file) in self._followed
+        ):
+            return
+        with contextlib.suppress(OSError, ValueError):
+            self._flush(path)
+            if self._follow_writes(path, file) and self._appends.end_of(path) is None:
+                self._cutter.claim_beginning(path)
+
+    def _follow_writes(self, path: str, file: Any) -> bool:
+        """Records the writes to an open file, unless it is binary and no log so far. Returns whether it does."""
+        raw = _raw(file)
+        is_text = isinstance(file, io.TextIOBase)
+        appends = "a" in file.mode
+        if not (appends or is_text or path.endswith(".csv")):
+            return False
+        if raw in self._followed:
+            return True
+        self._followed.add(raw)
         # A strong reference would be a cycle, which keeps the file open after the script has dropped it.
         descriptor, weak, pid = raw.fileno(), weakref.ref(raw), os.getpid()
 
-        def write(data: bytes) -> int:
-            if (header := self._headers.pop(path, b"")) and data[: len(header)] == header:
-                return len(header)
-            with contextlib.suppress(OSError):
-                if os.getpid() == pid:
-                    if self._repeats_row_of_shared_table(path):
-                        return len(data)
-                    if data[:2] == b'{"':
-                        self._mark(path, "table")
-                    size = os.fstat(descriptor).st_size
-                    if is_text and self._position.stage and path not in self._marked and b"\n" in bytes(data):
-                        self._note_line(path, size)
-                    self._tails.before_write(path, size, len(data))
+        def write_through(data: bytes) -> int:
             return io.FileIO.write(file, data) if (file := weak()) else os.write(descriptor, data)
 
-        raw.write = write
+        def write_and_record(data: bytes) -> int:
+            size = None
+            with contextlib.suppress(OSError):
+                size = os.fstat(descriptor).st_size
+                if not appends:
+                    self._check_sole_writer(path, size)
+                elif path not in self._marked and self._position.stage and (not is_text or b"\n" in bytes(data)):
+                    size = self._note_line(path, size, bytes(data))
+                self._appends.before_write(path, size, data)
+            count = write_through(data)
+            with contextlib.suppress(OSError):
+                offset = os.lseek(descriptor, 0, os.SEEK_CUR) - count
+                if size is not None and (offset, count) != (size, len(data)):
+                    self._appends.correct_write(path, offset, data[:count])
+                    if not appends:
+                        self._mark_unrecorded(path)
+            return count
 
-    def _note_line(self, path: str, size: int) -> None:
-        """Takes a text file of ``size`` bytes for a log, because training appends a line to it."""
-        if size:
+        def write(data: bytes) -> int:
+            if not isinstance(data, bytes):
+                data = memoryview(data).tobytes()
+            if (header := self._headers.pop(path, b"")) and data.startswith(header):
+                return len(header)
+            if os.getpid() != pid or not data or (not appends and path in self._unrecorded):
+                return write_through(data)
+            if path not in self._contended:
+                return write_and_record(data)
+            with self._appends.locked():
+                # Another rank's cut may have moved the last range.
+                self._appends.end_range(path)
+                return write_and_record(data)
+
+        raw.write = write
+        return True
+
+    def _check_sole_writer(self, path: str, size: int) -> None:
+        """Notes if a file that is open with "w", and has ``size`` bytes, has got some in another way."""
+        if self._appends.end_of(path) not in (None, size):
+            self._mark_unrecorded(path)
+
+    def _mark_unrecorded(self, path: str) -> None:
+        if path not in self._unrecorded:
+            self._unrecorded.add(path)
+            self._record.add(Marked(self._record.portable(path), "unrecorded"))
+
+    def _note_line(self, path: str, size: int, line: bytes) -> int:
+        """Takes a file of ``size`` bytes for a log, because training appends ``line`` to it. Returns its new size."""
+        if first_line := self._first_lines.pop(path, None):
+            earlier, point = first_line
+            if shape_of(earlier) == shape_of(line):
+                # The repeated step writes it again, so it is no marker.
+                self._cutter.cut(path, point, size)
+                self._mark(path, "table")
+                return os.path.getsize(path)
+        if size or line.startswith(b'{"') or line.count(b"\n") > 1:
             self._mark(path, "table")
         else:
             # If a failure follows at once, this may be the marker by which the script fails only once.
             self._with_first_line.add(path)
-
-    def _repeats_row_of_shared_table(self, path: str) -> bool:
-        """Whether repeated code writes to another rank's table, which that rank could then no longer truncate."""
-        is_repeated = path in self._spared and self._journal.has_updated
-        return is_repeated and path in self._journal.marks["table"] and bool(self._tails.of_neighbour(path))
+        return size
 
     def _stop_appending(self, path: str) -> None:
         if path in self._spared and (file := self._open.get(path)) and not file.closed:
@@ -548,15 +554,15 @@ class Logs:
             file.flush()
 
 
-def _is_short(path: str, size: int) -> bool:
-    """Whether a log has fewer than ``size`` bytes, and no copy shows that it was rotated."""
-    with contextlib.suppress(OSError):
-        return os.path.getsize(path) < size and not glob.glob(f"{glob.escape(path)}.*")
-    return False
+def _raw(file: Any) -> Any:
+    buffer = getattr(file, "buffer", file)
+    return getattr(buffer, "raw", buffer)
 
 
-def _is_rotated(path: str) -> bool:
-    return os.path.exists(f"{path}.1")
+def _last_lines(path: str) -> bytes:
+    """Returns the last bytes of a file if they end a line."""
+    last = _bytes_before(path, os.path.getsize(path))
+    return last if last.endswith(b"\n") else b""
 
 
 def _end_of(path: str, size: int) -> int | None:

@@ -98,6 +98,7 @@ class Outputs:
         )
         self.writers = Writers(record, earlier, journal, position, self.aside, self.logs.has)
         self.provisional = ProvisionalFiles(record, lambda path: self.logs.has(path) or journal.is_log(path))
+        self.provisional.after_take_back = self.writers.streams.put_back_earlier_parts
         self.logger_steps = LoggerSteps()
         self.seals = Seals(record)
         self.first_reads = FirstReads(record)
@@ -108,7 +109,7 @@ class Outputs:
         self.own_checkpoints: list[str] = []
         self.before_write: Callable[[str], object] = bool
         self._removals = {note.value for note in only(Note, earlier) if note.name == "removed"}
-        self._after_loops = {note.name: note.value for note in only(Note, earlier) if note.name.startswith(AFTER_LOOP)}
+        self._after_loops = {note.name: note for note in only(Note, earlier) if note.name.startswith(AFTER_LOOP)}
         self.skipped_points: list[Callable[[], object]] = []
         """Each logs a point of the repeated code since the last loop, in case the next one begins without a state."""
         self._rotation = Rotation(record, earlier, journal, self.written)
@@ -168,9 +169,11 @@ class Outputs:
             return
         self._noted.add(name)
         if self.position.phase in REPLAY:
-            sizes, steps = self._after_loops.get(name, ({}, {}))
+            note = self._after_loops.get(name) or Note(name, ({}, {}))
+            sizes, steps = note.value
             self.skipped_points = []
-            self.logs.pass_loop(sizes)
+            # The record has times in milliseconds.
+            self.logs.pass_loop(sizes, note.at + 0.001)
             self.logger_steps.following.update(steps)
             return
         sizes = self.logs.sizes()

@@ -30,11 +30,15 @@ class ProvisionalFiles:
 
     Args:
         is_log: whether a path is a log.
+
+    Attributes:
+        after_take_back: is called at the end of `take_back`.
     """
 
     def __init__(self, record: RunRecord, is_log: Callable[[str], bool]) -> None:
         self._record = record
         self._is_log = is_log
+        self.after_take_back: Callable[[], object] = bool
         self._folder: Path | None = None
         """Where the versions are kept; None unless a resume is provisional."""
         self._known: set[str] = set()
@@ -106,6 +110,7 @@ class ProvisionalFiles:
             self._put_back(folder, self._versions_in(journal))
             journal.truncate(0)
         self.end()
+        self.after_take_back()
 
     def _versions_in(self, lines: Iterable[str]) -> dict[str, str | None]:
         versions: dict[str, str | None] = {}

@@ -106,10 +106,13 @@ class Wrote(Event):
 
 
 class Marked(Event):
-    """Records that a path written by the script is an input or a log, or that rerun setup code has recreated it."""
+    """Records that a path written by the script is an input or a log, or that rerun setup code has recreated it.
+
+    A log is "unrecorded" if the job writes it in a way that leaves no ranges, as a child process or a seek does.
+    """
 
     path: str
-    mark: Literal["input", "log", "table", "events", "made again"]
+    mark: Literal["input", "log", "table", "events", "unrecorded", "made again"]
 
 
 class Writing(Event):

@@ -9,7 +9,7 @@ import contextlib
 import os
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 
-from seamark._auto.files.logs import without_tails_of
+from seamark._auto.files.appends import without_ranges_of
 from seamark._auto.record.names import is_below
 from seamark._auto.sync import disks, lists
 from seamark._auto.sync.ledger import Holdings, Ledger, Restored
@@ -150,7 +150,7 @@ class Arrival:
             self._restore_root(restorer, root, inside, named, is_at_home=is_at_home)
         restorer.remove_outdated({path: each for path, each in outputs.removed.items() if self._may_remove(path, each)})
         # The bytes of a file that this machine had before are not the run's.
-        self._adopt_tails(without_tails_of(self._restored.not_continued, newest.tails))
+        self._adopt_tails(without_ranges_of(self._restored.not_continued, newest.tails))
         if not at_home or len(at_home) < len(outputs.roots):
             self._restored.moments.append(name.moment)
         for path in outputs.missing:

@@ -11,8 +11,8 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from seamark._auto.files import spelling
+from seamark._auto.files.appends import Appends
 from seamark._auto.files.journal import Journal, ancestors
-from seamark._auto.files.logs import Tails
 from seamark._auto.files.outputs import Outputs
 from seamark._auto.files.write_log import WriteLog
 from seamark._auto.files.writers.databases import COMPANIONS
@@ -97,7 +97,7 @@ class Travel:
         if self._is_wanted and states:
             order = self.order
             knowledge = knowledge_in(earlier, self._record)
-            adopt = Tails(self._record).adopt
+            adopt = Appends(self._record).adopt
             self._arrival = Arrival(
                 self.ledger, directory, order.working, knowledge, order.included, adopt, order.job_checksum
             )

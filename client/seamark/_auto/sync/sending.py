@@ -12,7 +12,7 @@ from typing import BinaryIO
 
 from msgspec.structs import replace
 
-from seamark._auto.files.logs import Tails
+from seamark._auto.files.appends import Appends
 from seamark._auto.files.series import CLOCK_TICK
 from seamark._auto.record import directory
 from seamark._auto.record.names import is_below
@@ -326,7 +326,7 @@ class Sender:
             roots=sorted({*map(survey.portable, survey.roots), *held.absent_roots}),
             entries=held.absent | held.entries,
             missing=sorted(self._missing),
-            tails=Tails(survey.record).export(),
+            tails=Appends(survey.record).export(),
             job=order.job_checksum,
             disks={survey.portable(root): disks.disk_of(root).identity for root in survey.roots},
             left=self._unstored_stamps(),

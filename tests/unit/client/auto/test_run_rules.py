@@ -1,4 +1,4 @@
-"""The identity of a run, its fingerprint, its record, and the bytes of a log that are its own."""
+"""The identity of a run, its fingerprint, its record, and the names of its outputs."""
 
 import os
 import time
@@ -7,7 +7,6 @@ from pathlib import Path
 import pytest
 
 from seamark._auto.files.journal import Journal
-from seamark._auto.files.logs import Tail
 from seamark._auto.files.outputs import MOST_PATHS, Outputs
 from seamark._auto.phases import RunPhase, ScriptPosition
 from seamark._auto.record import names
@@ -148,9 +147,3 @@ def test_a_folder_with_the_results_of_a_first_evaluation_is_hidden(tmp_path, cou
         if is_read:
             events.append(Marked(str(path), "input"))
     assert Journal(events).outputs(0) == (folders if is_hidden else set())
-
-
-def test_a_tail_has_no_bytes_of_another_writer():
-    tail = Tail(0, 0, 0, 5, 5, 5).after_write(5, 10, 0).after_write(15, 10, 0)
-    assert (tail.covers(15, 25), tail.covers(15, 30), tail.covers(0, 25)) == (True, False, False)
-    assert not tail.after_write(30, 10, 0).covers(15, 40)

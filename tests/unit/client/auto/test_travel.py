@@ -7,8 +7,8 @@ import time
 import pytest
 from msgspec.structs import replace
 
+from seamark._auto.files.appends import Appends
 from seamark._auto.files.aside import Aside
-from seamark._auto.files.logs import Tails
 from seamark._auto.sync import disks, lists, unpacking
 from seamark._auto.sync.ledger import Mark, training_periods
 from seamark._auto.sync.lists import CHUNK_BYTES, ListName, OutputEntry, Shelf, list_for
@@ -119,24 +119,24 @@ def test_a_machine_knows_its_own_log_by_a_list_without_a_checkpoint(machine, tol
     first.checkpoint(1)
     second = machine("b").resume(1)
     log = str(second.write("train.log", b"12"))
-    Tails(second.record).before_write(log, 1, 1)
+    Appends(second.record).before_write(log, 1, b"2")
     second.sender.send(second.order, 2, hurries=True)
     again = machine("b").resume(1)
     assert (again.files(), told) == ({"train.log": b"12"}, [])
-    tails = Tails(again.record)
+    tails = Appends(again.record)
     tails.adopt(again.tails)
-    assert tails.get(log).covers(1, 2)
+    assert [(each.start, each.size) for each in tails.of(log)] == [(1, 1)]
 
 
 @pytest.mark.parametrize("has_own_table", [False, True])
 def test_a_new_machine_knows_which_rows_of_a_restored_table_are_the_runs(machine, has_own_table):
     first = machine("a")
     first.drop("all.csv", b"0")
-    Tails(first.record).before_write(str(first.append("all.csv", b"12")), 1, 2)
+    Appends(first.record).before_write(str(first.append("all.csv", b"12")), 1, b"12")
     first.checkpoint(1)
     if has_own_table:
         machine("b").drop("all.csv", b"789")
-    assert machine("b").resume(1).tails == ([] if has_own_table else Tails(first.record).export())
+    assert machine("b").resume(1).tails == ([] if has_own_table else Appends(first.record).export())
 
 
 def test_a_state_without_its_list_is_named_and_leaves_the_newer_files_of_its_machine(machine, told):

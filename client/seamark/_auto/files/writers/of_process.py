@@ -159,6 +159,7 @@ class Writers:
 
     def at_snapshot(self) -> Metadata:
         """Returns the open streams, the content of the updated files, and the sizes of the growing ones."""
+        self.streams.keep_earlier_parts()
         held, portable = self._held(), self._record.portable
         found: Metadata = {}
         if updated := self.updates.at_snapshot(held, self._position.stage, self._trains_since):
@@ -203,6 +204,7 @@ class Writers:
 
     def finish(self) -> None:
         """Names what is missing at the end of the run."""
+        self.streams.keep_earlier_parts()
         self.rewrites.finish()
 
     def _at_exit(self, pid: int) -> None:

@@ -2,8 +2,9 @@
 
 A *stream* is a file that the script holds open at a snapshot, and that is no plain log. Its writer has state of its
 own, and the restarted script would empty the file. So it is a finding of the census, and a resume goes back to before
-it was opened. If that is not possible, the file is moved aside before the script runs again, and ends up as
-``NAME.before-step-N`` beside the new one. A stream that the script has closed is complete, and gets its name back.
+it was opened. The file is moved aside before the script runs again. A resume in the middle of it has a known loss, and
+if it stands nevertheless, the earlier part ends up as ``NAME.before-step-N``. A stream that the script has closed is
+complete, and gets its name back.
 """
 
 from __future__ import annotations
@@ -18,7 +19,9 @@ from seamark._auto.files.aside import Aside
 from seamark._auto.files.writers.open_files import open_for_writing
 from seamark._auto.files.writers.writings import Writings
 from seamark._auto.record import names
+from seamark._auto.record.pieces import Piece
 from seamark._base.shown_paths import shown_path
+from seamark._state.known_losses import note_lost
 from seamark._worker.activity.steps import STEPS
 from seamark._worker.connection.notices import some, tell_user
 
@@ -33,6 +36,7 @@ class Streams:
     def __init__(self, writings: Writings, aside: Aside) -> None:
         self._writings, self._aside, self._started_at = writings, aside, time.time()
         self._open = set[str]()
+        self._earlier_parts: list[Piece] = []
         self._opened: dict[str, tuple[float, int]] = {}
         self._first_names: dict[int, str] = {}
         self._raw_sizes: dict[str, int | None] = {}
@@ -103,7 +107,7 @@ class Streams:
 
     def resume(self, open_at_snapshot: Collection[str], held: Collection[str]) -> None:
         """Decides what becomes of the streams that were moved aside. ``held`` are the files that are open now."""
-        earlier, parts = self._writings.of_rank(), []
+        earlier = self._writings.of_rank()
         for path, piece in self._aside.waiting(earlier).items():
             with contextlib.suppress(OSError):
                 # The new writer, if there is one, then repeats its steps into a file without a name.
@@ -111,9 +115,23 @@ class Streams:
                     self._aside.put_back(piece)
                     self._completed(path)
                 elif path in open_at_snapshot:
-                    parts.append(shown_path(self._aside.put_beside(piece)))
+                    self._earlier_parts.append(piece)
+                    note_lost(f"the earlier part of {shown_path(path)}, which stays open")
                 else:
                     self._aside.release(piece)
+
+    def put_back_earlier_parts(self) -> None:
+        """Gives the parts that a resume could not continue their names back. Call it if that resume is given up."""
+        while self._earlier_parts:
+            with contextlib.suppress(OSError):
+                self._aside.put_back(self._earlier_parts.pop())
+
+    def keep_earlier_parts(self) -> None:
+        """Puts the parts that a resume could not continue beside the new files. Call it once that resume stands."""
+        parts = []
+        while self._earlier_parts:
+            with contextlib.suppress(OSError):
+                parts.append(shown_path(self._aside.put_beside(self._earlier_parts.pop(0))))
         if parts:
             tell_user(
                 f"a resume can't continue the files that the script keeps open, so their earlier parts are kept as "

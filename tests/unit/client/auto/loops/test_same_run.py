@@ -194,6 +194,13 @@ def test_later_weights_get_into_no_finished_file(trial, tmp_path, script, save):
         ("log = open(f'{time.time_ns()}.log', 'a', 1); print('begins', file=log)", "print(total, file=log)"),
         ("", "epoch and print(os.path.exists('late.csv'), total, file=open('late.csv', 'a'))"),
         ("print('begins', file=open('notes', 'a'))", "print('total', total, file=open('notes', 'a'))"),
+        ("", "epoch and print('loss', total, file=open('late.txt', 'a'))"),
+        ("", "open('rows.bin', 'ab').write(b'%f' % total)"),
+        ("print('begins', file=open('arguments.txt', 'a'))", "pass"),
+        (
+            "import subprocess; log = open('log', 'w', 1)",
+            "print(step, file=log); subprocess.run('pwd', cwd='/', stdout=log)",
+        ),
         ("log = open('losses', 'wb', 0)", "log.write(b'%f' % total)"),
     ],
 )
@@ -205,13 +212,13 @@ def test_a_log_has_each_step_once(trial, tmp_path, script, set_up, step):
 
 @pytest.mark.parametrize("room", [{}, {"SEAMARK_SNAPSHOT_MEGABYTES": "0"}], ids=["from a snapshot", "from step 0"])
 def test_the_lines_of_another_job_are_never_cut(trial, tmp_path, script, room):
-    write(script, step="print(total, file=open('all.out', 'a'))")
+    other = "os.system('echo other >> all.out')"
+    write(script, step=f"print(4 * epoch + step, file=open('all.out', 'a')); 'BUSY' in os.environ and {other}")
     out = tmp_path / "out"
-    assert trial(out, script, kill_at=13, variables=room) == KILLED
-    (out / "all.out").write_text(before := read(out, "all.out") + "other\n")
+    assert trial(out, script, kill_at=13, variables=room | {"BUSY": "1"}) == KILLED
     assert trial(out, script, variables=room) == 0
-    assert read(out, "all.out").startswith(before)
-    assert "all.out may have some lines twice" in read(out)
+    lines = read(out, "all.out").split()
+    assert ([line for line in lines if line != "other"], lines.count("other")) == (list(map(str, range(12))), 6)
 
 
 def test_a_marker_with_one_appended_line_is_no_log(trial, tmp_path, script):
@@ -221,14 +228,13 @@ def test_a_marker_with_one_appended_line_is_no_log(trial, tmp_path, script):
     assert [trial(out, script), trial(out, script)] == [KILLED, 0], read(out)
 
 
-def test_a_log_that_has_lost_lines_is_not_said_to_have_them_twice(trial, tmp_path, script):
-    write(script, step="print(total, file=open('all.csv', 'a'))")
+def test_a_log_that_has_lost_lines_is_written_again(trial, tmp_path, script):
+    write(script, step="print(4 * epoch + step, file=open('all.csv', 'a'))")
     out = tmp_path / "out"
     assert trial(out, script, kill_at=13) == KILLED
     (out / "all.csv").write_text("")
-    assert trial(out, script) == 0
-    assert "lines that it had written are missing from" in read(out)
-    assert "twice" not in read(out)
+    assert [trial(out, script, restarts_freely=True) for _ in range(2)][-1] == 0, read(out)
+    assert read(out, "all.csv").split() == list(map(str, range(12)))
 
 
 @pytest.mark.parametrize("room", [{}, {"SEAMARK_SNAPSHOT_MEGABYTES": "0"}], ids=["from a snapshot", "from step 0"])

@@ -1,0 +1,258 @@
+"""Records the ranges that the run appends to its logs.
+
+The processes of a host share a table in the job's memory, which has a slot for each `AppendedRange`. From the first
+training on, that table is also a file ``appends-ID`` beside the run's record. A reader joins all such files.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import functools
+import math
+import os
+import struct
+import threading
+import time
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+
+from seamark._auto.files.ranges import HEAD_BYTES, AppendedRange
+from seamark._auto.record.events import RunRecord
+from seamark._auto.record.names import checksum
+from seamark._migrations.tails import Tail, stored_tails, tail_in
+from seamark._worker.host.host_memory import HostMemory
+
+PREFIX, LOCK = "appends-", "appends.lock"
+SLOT = struct.Struct(f"<IIdddIIIqqqIqI{HEAD_BYTES}s")
+COUNT = struct.Struct("<Q")
+"""The number of slots that were ever taken, which comes before them in memory."""
+SLOTS = 1 << 18
+"""The size of a table. Ranks that take turns need a slot for each write, and then reuse the oldest ones."""
+MOST_EXPORTED = 4_096
+
+
+class Appends:
+    """The ranges of the run ``record``. A range that is missing only keeps its bytes from being cut.
+
+    Attributes:
+        attempt, boot: as in the ranges that this process writes.
+    """
+
+    def __init__(self, record: RunRecord) -> None:
+        self._record = record
+        self.attempt = checksum((record.job, record.restarts))
+        self.boot = _boot()
+        self._growing: dict[str, tuple[int, AppendedRange]] = {}
+        """The slot and the content of the last range that this process has written to each file."""
+        self._known: dict[int, list[bytes]] | None = None
+        self._ranks: set[int] = set()
+        self._clock = 0.0
+        self._disk: int | None = None
+        self._has_tried_disk = False
+        self._lock = threading.RLock()
+        self._is_locked = False
+
+    def key_of(self, path: str) -> int:
+        """Returns the ``file`` of a path's ranges."""
+        return checksum(self._record.portable(path))
+
+    # --- writing -------------------------------------------------------------------------------------------
+
+    def before_write(self, path: str, offset: int, data: bytes, *, at: float | None = None) -> None:
+        """Records that this process is about to write ``data`` at ``offset``, or has done so ``at`` some time."""
+        now = self._now()
+        slot, appended = self._growing.get(path) or (0, None)
+        if appended is None or not appended.goes_on_at(offset):
+            slot = self._new_slot()
+            rank = self._record.rank
+            self._ranks.add(rank)
+            appended = AppendedRange(self.key_of(path), os.getpid(), at or now, 0, 0, rank, self.attempt, self.boot)
+            appended = appended._replace(start=offset)
+        appended = appended.extended(data, at or now)
+        self._growing[path] = slot, appended
+        self._store(slot, _packed(appended, now))
+
+    def correct_write(self, path: str, offset: int, data: bytes) -> None:
+        """Replaces the last write: another writer has come in between, or only ``data`` has found room."""
+        if growing := self._growing.pop(path, None):
+            slot, appended = growing
+            self._store(slot, _packed(appended._replace(size=appended.sure_size, crc=appended.sure_crc), self._now()))
+        self.before_write(path, offset, data)
+
+    def end_of(self, path: str) -> int | None:
+        """Returns the offset behind this process's last write to a file, or None after `end_range`."""
+        _, appended = self._growing.get(path) or (0, None)
+        return appended.start + appended.size if appended else None
+
+    def end_range(self, path: str) -> None:
+        """Lets the next write to a file begin a new range."""
+        self._growing.pop(path, None)
+
+    def update(self, ranges: Iterable[AppendedRange]) -> None:
+        """Stores new versions of ranges."""
+        # The clock of the host that has written a range may be ahead.
+        self._add([_packed(each, max(self._now(), math.nextafter(each.noted_at, math.inf))) for each in ranges])
+
+    def follow_rank(self) -> None:
+        """Gives this process's ranges its present rank. A spawned process writes before it knows that."""
+        rank = self._record.rank
+        if self._ranks <= {rank}:
+            return
+        self._ranks = {rank}
+        self._growing.clear()
+        in_memory = _newest(_unpacked(self._in_memory()))
+        own = (each for each in in_memory if (each.pid, each.attempt) == (os.getpid(), self.attempt))
+        self.update(each._replace(rank=rank) for each in own)
+
+    @contextlib.contextmanager
+    def locked(self) -> Iterator[None]:
+        """Keeps the other ranks that use this lock from changing a log in this block."""
+        with self._lock, contextlib.ExitStack() as stack:
+            # A signal handler may write a line in the block.
+            if not self._is_locked:
+                self._is_locked = True
+                self._known = None
+                stack.callback(setattr, self, "_is_locked", False)
+                places = [f"{place}/{LOCK}" for place in self._record.local_places]
+                # Some network file systems have no locks. The job's memory has them, for this host.
+                for path in (*places, f"/proc/self/fd/{self._memory[0]}"):
+                    with contextlib.suppress(OSError):
+                        descriptor = os.open(path, os.O_RDWR | os.O_CREAT, 0o666)
+                        stack.callback(os.close, descriptor)
+                        fcntl.flock(descriptor, fcntl.LOCK_EX)
+                        stack.callback(fcntl.flock, descriptor, fcntl.LOCK_UN)
+                        break
+            yield
+
+    # --- reading -------------------------------------------------------------------------------------------
+
+    def of(self, path: str) -> list[AppendedRange]:
+        """Returns the ranges of all ranks in a file, the oldest first. They are as new as the last `locked`."""
+        if self._known is None:
+            self._known = self._read()
+        return _newest(_unpacked(b"".join(self._known.get(self.key_of(path), ()))))
+
+    def _read(self) -> dict[int, list[bytes]]:
+        """Returns the slots of all tables by their ``file``."""
+        tables = [self._in_memory()]
+        for place in self._record.local_places:
+            tables += (_packed(_of_tail(tail), tail.at) for tail in stored_tails(place))
+            for path in Path(place).glob(f"{PREFIX}*"):
+                with contextlib.suppress(OSError):
+                    tables.append(path.read_bytes())
+        slots = defaultdict[int, list[bytes]](list)
+        for table in tables:
+            # A power loss may have cut the last slot off.
+            for end in range(SLOT.size, len(table) + 1, SLOT.size):
+                slot = table[end - SLOT.size : end]
+                slots[int.from_bytes(slot[:4], "little")].append(slot)
+        return slots
+
+    def export(self) -> list[str]:
+        """Returns this host's newest ranges for `adopt`. With a bucket, they would otherwise end with the job."""
+        ranges = _newest(_unpacked(self._in_memory(last=MOST_EXPORTED)))
+        return [_packed(each._replace(boot=0), each.noted_at).hex() for each in ranges]
+
+    def adopt(self, exported: list[str]) -> None:
+        """Takes over the ranges of an earlier job on this host."""
+        known = set(_unpacked(self._in_memory()))
+        ranges = filter(None, map(_imported, exported))
+        with contextlib.suppress(OSError):
+            self._add([_packed(each, each.noted_at) for each in ranges if each not in known])
+
+    # --- the tables ----------------------------------------------------------------------------------------
+
+    def attach_disk(self) -> None:
+        """Begins the table's file, once the run has a directory and a range."""
+        if self._has_tried_disk or not self._record.places or not self._count():
+            return
+        self._has_tried_disk = True
+        for place in self._record.local_places:
+            with contextlib.suppress(OSError):
+                self._disk = os.open(f"{place}/{PREFIX}{self._record.host}", os.O_RDWR | os.O_CREAT, 0o666)
+                # Another rank may change its own slots meanwhile.
+                for slot, each in enumerate(_unpacked(self._in_memory())):
+                    if each.pid == os.getpid() or (each.at and each.attempt != self.attempt):
+                        os.pwrite(self._disk, _packed(each, each.noted_at), slot * SLOT.size)
+
+    @functools.cached_property
+    def _memory(self) -> tuple[int, int]:
+        return (self._record.area or HostMemory.private().area(PREFIX)).table()
+
+    def _count(self) -> int:
+        descriptor, start = self._memory
+        return int.from_bytes(os.pread(descriptor, COUNT.size, start), "little")
+
+    def _in_memory(self, last: int = SLOTS) -> bytes:
+        """Returns the table, or only its ``last`` slots. One that is taken but not yet written has zeros."""
+        descriptor, start = self._memory
+        count = self._count()
+        size = min(count, SLOTS) * SLOT.size
+        table = os.pread(descriptor, size, start + COUNT.size).ljust(size, b"\0")
+        if last >= min(count, SLOTS):
+            return table
+        end = count % SLOTS * SLOT.size
+        return (table[end:] + table[:end])[-last * SLOT.size :]
+
+    def _new_slot(self) -> int:
+        descriptor, start = self._memory
+        with self._record.locked():
+            count = self._count()
+            os.pwrite(descriptor, COUNT.pack(count + 1), start)
+        return count % SLOTS
+
+    def _add(self, slots: list[bytes]) -> None:
+        for slot in slots:
+            self._store(self._new_slot(), slot)
+
+    def _store(self, slot: int, data: bytes) -> None:
+        self._known = None
+        self.attach_disk()
+        descriptor, start = self._memory
+        os.pwrite(descriptor, data, start + COUNT.size + slot * SLOT.size)
+        if self._disk is not None:
+            os.pwrite(self._disk, data, slot * SLOT.size)
+
+    def _now(self) -> float:
+        self._clock = max(time.time(), math.nextafter(self._clock, math.inf))
+        return self._clock
+
+
+def without_ranges_of(paths: Iterable[str], exported: list[str]) -> list[str]:
+    """Returns a result of `Appends.export` without the ranges of these portable paths."""
+    files = set(map(checksum, paths))
+    return [text for text in exported if (each := _imported(text)) and each.file not in files]
+
+
+def _boot() -> int:
+    with contextlib.suppress(OSError), open("/proc/sys/kernel/random/boot_id", "rb") as file:
+        return checksum(file.read())
+    return 1
+
+
+def _packed(appended: AppendedRange, noted_at: float) -> bytes:
+    return SLOT.pack(*appended[:4], noted_at, *appended[5:])
+
+
+def _unpacked(table: bytes) -> Iterator[AppendedRange]:
+    for fields in SLOT.iter_unpack(table):
+        appended = AppendedRange(*fields)
+        yield appended._replace(head=appended.head[: appended.size if appended.has_proof else 0])
+
+
+def _newest(versions: Iterable[AppendedRange]) -> list[AppendedRange]:
+    ordered = sorted(versions, key=lambda each: (each.at, each.noted_at, each.boot))
+    return list({(each.file, each.pid, each.at): each for each in ordered}.values())
+
+
+def _imported(text: str) -> AppendedRange | None:
+    with contextlib.suppress(ValueError, struct.error):
+        slot = bytes.fromhex(text)
+        return _of_tail(tail) if (tail := tail_in(slot)) else next(_unpacked(slot), None)
+    return None
+
+
+def _of_tail(tail: Tail) -> AppendedRange:
+    return AppendedRange(tail.file, 0, 0.0, tail.at, tail.at, tail.rank, start=tail.start, size=tail.end - tail.start)

@@ -1,0 +1,225 @@
+"""Takes the recorded ranges of a rank out of a log, in place, while other ranks may do the same."""
+
+from __future__ import annotations
+
+import contextlib
+import glob
+import io
+import math
+import mmap
+import os
+import re
+from collections.abc import Callable, Iterator
+
+from seamark._auto.files.appends import Appends
+from seamark._auto.files.aside import BLOCK, Aside
+from seamark._auto.files.journal import CLOCK_SLACK
+from seamark._auto.files.ranges import (
+    START,
+    AppendedRange,
+    Content,
+    LogCut,
+    LogPoint,
+    Span,
+    moved_by,
+    plan_cut,
+    shape_of,
+)
+from seamark._auto.record.events import RunRecord
+from seamark._base.shown_paths import shown_path
+from seamark._worker.connection.notices import some, tell_user
+
+ROTATED = re.compile(r"\.\d[-_\d]*")
+"""The ending that rotation gives to a log's copy."""
+
+type Choice = Callable[[AppendedRange], bool]
+
+
+class LogCutter:
+    """Cuts the logs for this rank, and for those ranks of an earlier job that this one lacks.
+
+    ``old_size`` is always the size of a file before this attempt has written to it.
+    """
+
+    def __init__(self, record: RunRecord, appends: Appends, aside: Aside) -> None:
+        self._record = record
+        self._appends = appends
+        self._aside = aside
+        self._doubts: set[str] = set()
+
+    # --- what the ranges show ------------------------------------------------------------------------------
+
+    def may_have_unknown_lines(self, path: str, old_size: int) -> bool:
+        """Whether a file may end in lines of the run for which it has no ranges.
+
+        Only the ranges of this host are sure to be complete, and only until a reboot. After any others, a line that
+        differs from an earlier one in its numbers alone may be the run's.
+        """
+        everyone = self._appends.of(path)
+        earlier = [each for each in everyone if not self._is_present(each)]
+        if not earlier or earlier[-1].boot == self._appends.boot:
+            return not earlier
+        known = max(each.offset + each.size for each in earlier)
+        end = min([old_size, *(each.offset for each in everyone if self._is_present(each) and each.size)])
+        with _content(path) as content:
+            shapes = set(shape_of(content[max(known - BLOCK, 0) : known]).splitlines())
+            last = shape_of(content[known : min(end, known + BLOCK)])
+        return bool(last) and (not last.endswith(b"\n") or not shapes.isdisjoint(last.splitlines()))
+
+    def knows_start(self, path: str) -> bool:
+        """Whether an earlier attempt has recorded the first bytes of a file."""
+        return any(not each.start and not self._is_present(each) for each in self._appends.of(path))
+
+    def is_written_again(self, path: str, line: bytes) -> bool:
+        """Whether a write of this attempt has begun with ``line``."""
+        present = (each for each in self._appends.of(path) if self._is_present(each) and each.size)
+        return any(each.head.startswith(line[: len(each.head)]) for each in present)
+
+    def is_shared(self, path: str) -> bool:
+        """Whether another rank of this job writes to a file."""
+        return not all(map(self._is_own, self._appends.of(path)))
+
+    def has_later_lines(self, path: str, point: LogPoint) -> bool:
+        """Whether this rank has appended to a file after ``point``."""
+        return any(each.last_at > point.at for each in self._own(path))
+
+    def lacks_lines(self, path: str, point: LogPoint, old_size: int) -> bool:
+        """Whether a log, which ends otherwise than at ``point``, has lost lines from before it."""
+        with self._appends.locked(), _content(path) as content:
+            ranges = self._own(path)
+            # The script itself has emptied or rotated the file since.
+            is_begun_anew = any(not each.start and each.at > point.at and not self._is_present(each) for each in ranges)
+            if is_begun_anew or _copies(path, point):
+                return False
+            if any(self._record.absolute(each.path) == path for each in self._aside.taken_since(point.at)):
+                return True
+            proven = [each for each in ranges if each.has_proof]
+            if not any(each.at <= point.at for each in proven):
+                return not self.is_shared(path) and old_size < (point.size or 0)
+            return not plan_cut(content, proven, point, old_size=old_size).has_earlier
+
+    def claim_beginning(self, path: str) -> None:
+        """Records the bytes that this process has written to a file since it emptied it."""
+        others = (each.offset for each in self._appends.of(path) if self._is_present(each) and not self._is_own(each))
+        size = min(os.path.getsize(path), min(others, default=math.inf))
+        with io.FileIO(path) as file:
+            while (offset := file.tell()) < size and (block := file.read(int(min(BLOCK, size - offset)))):
+                self._appends.before_write(path, offset, block)
+
+    # --- the cuts ------------------------------------------------------------------------------------------
+
+    def cut(
+        self, path: str, point: LogPoint, old_size: int, *, floor: int | None = None, until: float = math.inf
+    ) -> None:
+        """Takes out what was appended after ``point``, and before the time ``until``.
+
+        Args:
+            floor: the size at ``point``, if a checksum shows that the file still has those bytes.
+        """
+        is_vouched_for = floor is not None or point.size is None or until < math.inf
+        # Another rank's cut may have moved equal lines to that place.
+        if self.is_shared(path):
+            floor = None
+        self._cut(
+            path, point, old_size, floor or 0, lambda each: each.at <= until and (each.has_proof or is_vouched_for)
+        )
+
+    def cut_earlier_attempts(self, path: str, old_size: int, *, floor: int) -> None:
+        """Takes out all that earlier attempts have appended behind the offset ``floor``."""
+        self._cut(path, START, old_size, floor, lambda each: not self._is_present(each), spares_rest=True)
+
+    def cut_this_attempt(self, path: str, old_size: int) -> None:
+        """Takes out what this attempt has appended."""
+        self._cut(path, START, old_size, 0, self._is_present)
+        self._doubts.discard(path)
+
+    def cut_all(
+        self, path: str, point: LogPoint, end: int, repeated_from: int | None, *, until: float | None = None
+    ) -> None:
+        """Takes out the bytes from ``point`` to the offset ``end``, whoever has written them."""
+        spans = [Span(point.size or 0, end)]
+        with self._appends.locked():
+            everyone = self._appends.of(path)
+            inside = [each for each in everyone if each.size and each.offset < end and each.at <= (until or math.inf)]
+            with _content(path) as content:
+                cut = plan_cut(content, inside, point, old_size=end, floor=spans[0].start)
+                moved = moved_by(spans, content, everyone)
+            self._aside.cut_out(path, spans, repeated_from=repeated_from)
+            self._update(path, [*moved, *cut.changed])
+
+    def name_doubts(self) -> None:
+        """Names the logs that end in lines which may be the run's, but whose ranges were lost with a host."""
+        if paths := [shown_path(path) for path in sorted(self._doubts)]:
+            tell_user(f"{some(paths, ', ')} may have some lines twice: nothing shows who has written its last ones")
+        self._doubts.clear()
+
+    def _cut(
+        self, path: str, point: LogPoint, old_size: int, floor: int, chooses: Choice, *, spares_rest: bool = False
+    ) -> None:
+        with self._appends.locked():
+            everyone = self._appends.of(path)
+            ranges = list(filter(chooses, self._own(path)))
+            in_copies = [each for copy in _copies(path, point) for each in self._cut_copy(copy, ranges, point).changed]
+            with _content(path) as content:
+                # On a new machine, this attempt's first lines may be where the lost ones were, and equal them.
+                rest = (each.offset for each in everyone if spares_rest and each.size and not chooses(each))
+                limit = min(rest, default=None)
+                searched = content if limit is None else content[:limit]
+                cut = plan_cut(searched, ranges, point, old_size=old_size, floor=floor)
+                moved = moved_by(cut.spans, content, everyone)
+            has_earlier = not all(map(self._is_present, everyone))
+            if has_earlier and old_size > (point.size or 0) and self.may_have_unknown_lines(path, old_size):
+                self._doubts.add(path)
+            if cut.spans:
+                self._aside.cut_out(path, cut.spans, repeated_from=old_size, is_proven=True)
+            self._update(path, [*moved, *cut.changed, *(each for each in in_copies if each.size)])
+
+    def _cut_copy(self, copy: str, ranges: list[AppendedRange], point: LogPoint) -> LogCut:
+        with _content(copy) as content:
+            cut = plan_cut(content, ranges, point, old_size=0)
+        # The lines that replace these go to another file, where they can't be counted.
+        if cut.spans and not self._aside.cut_out(copy, cut.spans, repeated_from=0):
+            os.unlink(copy)
+        return cut
+
+    def _update(self, path: str, ranges: list[AppendedRange]) -> None:
+        self._appends.end_range(path)
+        self._appends.update(ranges)
+
+    def _own(self, path: str) -> list[AppendedRange]:
+        return [each for each in self._appends.of(path) if each.size and self._is_own(each)]
+
+    def _is_own(self, appended: AppendedRange) -> bool:
+        rank = self._record.rank
+        if appended.rank == rank or self._is_present(appended):
+            return appended.rank == rank
+        return appended.rank % max(_world_size(), rank + 1) == rank
+
+    def _is_present(self, appended: AppendedRange) -> bool:
+        return appended.attempt == self._appends.attempt
+
+
+def _world_size() -> int:
+    # A loop has begun, so torch is imported.
+    from seamark._torch.group import world_size
+
+    given = os.environ.get("WORLD_SIZE", "")
+    return max(world_size(), int(given) if given.isdecimal() else 1)
+
+
+def _copies(path: str, point: LogPoint) -> list[str]:
+    """Returns the rotated copies of a log that may have lines from after ``point``."""
+    copies = (each for each in glob.glob(f"{glob.escape(path)}.*") if ROTATED.fullmatch(each.removeprefix(path)))
+    return [each for each in copies if os.path.isfile(each) and os.stat(each).st_ctime > point.at - CLOCK_SLACK]
+
+
+@contextlib.contextmanager
+def _content(path: str) -> Iterator[Content]:
+    with io.FileIO(path) as file, contextlib.ExitStack() as stack:
+        content: Content
+        try:
+            content = stack.enter_context(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ))
+        except (OSError, ValueError):
+            # The file is empty, or its file system has no mappings.
+            content = file.readall()
+        yield content

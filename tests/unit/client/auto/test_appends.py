@@ -1,0 +1,216 @@
+"""The lines of several ranks and of other writers in one file, across attempts. No process is started."""
+
+import os
+import random
+import time
+
+import pytest
+
+from seamark._auto.files import appends
+from seamark._auto.files.appends import Appends
+from seamark._auto.files.outputs import Outputs
+from seamark._auto.phases import RunPhase, ScriptPosition
+from seamark._auto.record.events import UPDATED, Note, RunRecord
+from seamark._auto.record.names import checksum
+from seamark._migrations import tails
+from seamark._state.known_losses import forget_losses, known_losses
+from seamark._worker.host.host_memory import HostMemory
+
+
+class Rank:
+    """One rank of a job with its own memory, whose run has the directory ``run``."""
+
+    def __init__(self, home, rank, job, memory):
+        self.path = str(home / "log.txt")
+        self.record = RunRecord({".": str(home)}, memory=memory, name="run")
+        self.record.rank = rank
+        self.record.job = job
+        self.record.places.append(str(home / "run"))
+        earlier = [each for each in self.record.read() if each.job != job]
+        self.position = ScriptPosition(RunPhase.REPEATED_SETUP if earlier else RunPhase.FIRST_SETUP)
+        self.outputs = Outputs(self.record, earlier, self.position)
+
+    def write(self, line):
+        if self.position.phase is RunPhase.REPEATED_SETUP:
+            self.outputs.logs.spare(self.path)
+        is_new = not os.path.exists(self.path)
+        with open(self.path, "a") as file:
+            self.outputs.add(self.path, "text", is_new=is_new)
+            self.outputs.logs.add_file(self.path, "a", file, is_new=is_new)
+            print(line, file=file)
+
+    def train(self):
+        self.position.phase = RunPhase.TRAINING
+        self.position.stage = 1
+        self.record.add(Note(UPDATED))
+
+    def snapshot(self):
+        return self.outputs.logs.sizes(), self.outputs.logs.ends(), time.time()
+
+    def resume(self, snapshot):
+        self.train()
+        if snapshot:
+            self.outputs.logs.resume(*snapshot)
+        else:
+            self.outputs.logs.start_over(is_from_start=True)
+
+
+@pytest.fixture
+def job(tmp_path, monkeypatch):
+    """Starts the ranks of a new job."""
+    (tmp_path / "run").mkdir()
+    forget_losses()
+
+    def start(size=1):
+        monkeypatch.setenv("WORLD_SIZE", str(size))
+        memory = HostMemory.private()
+        return [Rank(tmp_path, rank, memory.id, memory) for rank in range(size)]
+
+    yield start
+    forget_losses()
+
+
+def add(home, line):
+    with (home / "log.txt").open("a") as file:
+        print(line, file=file)
+
+
+def lines(home):
+    return (home / "log.txt").read_text().splitlines()
+
+
+@pytest.mark.parametrize("seed", range(15))
+def test_each_line_of_each_writer_is_there_once(job, tmp_path, seed):
+    draw = random.Random(seed)
+    size = draw.randint(1, 3)
+    form = draw.choice(["step {step} of rank {rank}", "{step}", "a step"])
+    others = []
+    saved = {0: [None] * size}
+
+    def in_any_order(ranks):
+        for rank in draw.sample(ranks, size):
+            if draw.random() < 0.15:
+                others.append(f"other {len(others)}")
+                add(tmp_path, others[-1])
+            yield rank
+
+    for attempt, end in enumerate([*(draw.randint(2, 12) for _ in range(3)), 12]):
+        ranks = job(size)
+        for rank in in_any_order(ranks):
+            rank.write("begins")
+        first = draw.choice(list(saved))
+        saved = {step: each for step, each in saved.items() if step <= first}
+        for step in range(first, max(end, first + 1)):
+            # A rank may write its next line before another has resumed, or has taken its snapshot.
+            snapshots = [None] * size
+            for rank in in_any_order(ranks):
+                if step > first:
+                    snapshots[rank.record.rank] = rank.snapshot()
+                elif attempt:
+                    rank.resume(saved[first][rank.record.rank])
+                else:
+                    rank.train()
+                rank.write(form.format(step=step, rank=rank.record.rank))
+            if step > first:
+                saved[step] = snapshots
+    own = [form.format(step=step, rank=rank) for step in range(12) for rank in range(size)]
+    assert sorted(lines(tmp_path)) == sorted([*["begins"] * size, *own, *others])
+    assert not known_losses()
+
+
+def killed_after_two_more_lines(job, size=1):
+    ranks = job(size)
+    for step in range(4):
+        for rank in ranks:
+            rank.train()
+            rank.write(f"step {step}")
+        if step == 1:
+            snapshots = [rank.snapshot() for rank in ranks]
+    return snapshots
+
+
+def test_the_later_lines_of_a_rank_that_is_gone_are_taken_out(job, tmp_path):
+    snapshots = killed_after_two_more_lines(job, 2)
+    job()[0].resume(snapshots[0])
+    assert lines(tmp_path) == ["step 0", "step 0", "step 1", "step 1"]
+
+
+def test_lines_are_found_behind_a_remark_at_the_top(job, tmp_path):
+    (snapshot,) = killed_after_two_more_lines(job)
+    (tmp_path / "log.txt").write_text("\n".join(["a remark", *lines(tmp_path), ""]))
+    job()[0].resume(snapshot)
+    assert (lines(tmp_path), known_losses()) == (["a remark", "step 0", "step 1"], ())
+
+
+def test_a_copy_that_ends_within_a_range_is_cut(job, tmp_path):
+    (snapshot,) = killed_after_two_more_lines(job)
+    os.truncate(tmp_path / "log.txt", len("step 0\nstep 1\nste"))
+    job()[0].resume(snapshot)
+    assert lines(tmp_path) == ["step 0", "step 1"]
+
+
+def test_a_write_that_the_kill_has_prevented_takes_no_line_of_another(job, tmp_path):
+    (rank,) = job()
+    rank.train()
+    rank.write("step 0")
+    snapshot = rank.snapshot()
+    rank.write("step 1")
+    rank.write("step 2")
+    os.truncate(rank.path, len("step 0\nstep 1\n"))
+    add(tmp_path, "a note")
+    job()[0].resume(snapshot)
+    assert lines(tmp_path) == ["step 0", "a note"]
+
+
+@pytest.mark.parametrize("is_replay", [False, True])
+def test_another_table_of_the_same_name_is_not_cut(job, tmp_path, is_replay):
+    (snapshot,) = killed_after_two_more_lines(job)
+    (tmp_path / "log.txt").write_text("mine 0\nmine 1\nmine 2\n")
+    job()[0].resume(None if is_replay else snapshot)
+    assert (lines(tmp_path), bool(known_losses())) == (["mine 0", "mine 1", "mine 2"], not is_replay)
+
+
+def test_a_spawned_process_takes_its_early_lines_along_to_its_rank(job):
+    (rank,) = job()
+    rank.write("begins")
+    rank.record.rank = 1
+    rank.outputs.logs.note_writes()
+    assert [each.rank for each in Appends(rank.record).of(rank.path)] == [1]
+
+
+@pytest.mark.parametrize("place", ["directory", "output list"])
+def test_a_stored_tail_is_still_read(job, tmp_path, place):
+    (snapshot,) = killed_after_two_more_lines(job)
+    for path in (tmp_path / "run").glob("appends-*"):
+        path.unlink()
+    slot = tails.SLOT.pack(time.time(), checksum("./log.txt"), 0, 0, 0, 28)
+    (rank,) = job()
+    if place == "directory":
+        (tmp_path / "run/tails").write_bytes(bytes(3 * len(slot)) + slot)
+    else:
+        Appends(rank.record).adopt([slot.hex(), "damaged"])
+    rank.resume(snapshot)
+    assert lines(tmp_path) == ["step 0", "step 1"]
+
+
+def test_a_single_writer_needs_few_slots_and_several_reuse_theirs(job, monkeypatch):
+    monkeypatch.setattr(appends, "SLOTS", 100)
+    (rank,) = job()
+    table = Appends(rank.record)
+    for offset in range(0, 1_000_000, 1_000):
+        table.before_write(rank.path, offset, bytes(1_000))
+    assert sum(each.size for each in table.of(rank.path)) == 1_000_000
+    for offset in range(0, 500, 2):
+        table.before_write(rank.path, offset, b"x")
+    assert [each.start for each in table.of(rank.path)] == list(range(300, 500, 2))
+
+
+@pytest.mark.parametrize(("last_line", "is_doubtful"), [("a note", False), ("step 4", True)])
+def test_after_a_lost_host_only_a_line_like_those_of_the_run_is_doubtful(
+    job, tmp_path, monkeypatch, caplog, last_line, is_doubtful
+):
+    (snapshot,) = killed_after_two_more_lines(job)
+    add(tmp_path, last_line)
+    monkeypatch.setattr(appends, "_boot", lambda: 7)
+    job()[0].resume(snapshot)
+    assert (lines(tmp_path), "twice" in caplog.text) == (["step 0", "step 1", last_line], is_doubtful)
