@@ -18,8 +18,6 @@ class Training(NamedTuple):
     curves: str = ""
     moves: bool = False
     """Whether the kill repeats at least a quarter of the steps, and the job after SIGTERM finds an empty machine."""
-    named: tuple[str, str] | None = None
-    """A part of the paths that are known to differ, and the warning that the terminal must have for them."""
     kill: float = 0.43
     """The share of the backward passes that come before the kill, unless the job moves."""
     sigterm: float = 0.87
@@ -63,7 +61,6 @@ SWIFT = (
     "-m swift.cli.sft --model data/qwen --model_type qwen2 --template qwen --dataset data/tasks.json "
     f"--torch_dtype float32 --split_dataset_ratio 0.1 {OF_TRAINER}"
 )
-PLOTS = "/images/", "has only a part of the curves"
 TORCHTUNE = f"tune run --standalone --nproc-per-node 2 full_finetune_distributed --config {PROGRAMS}/torchtune.yaml"
 MACE = (
     "-m mace.cli.run_train --name water --train_file data/water.xyz --E0s average --hidden_irreps 4x0e --max_ell 1 "
@@ -88,7 +85,6 @@ LEROBOT = (
     "--eval.batch_size=2 --steps=80 --batch_size=4 --num_workers=1 --log_freq=3 --save_freq=25 --eval_freq=30 "
     "--wandb.enable=true --wandb.mode=offline"
 )
-GAP = ("W&B: train/", "W&B's curves may have a gap")
 ESPNET = (
     f"-m espnet2.bin.asr_train --config {PROGRAMS}/espnet.yaml --output_dir exp --resume true --ngpu 0 "
     "--dist_backend gloo --multiprocessing_distributed false "
@@ -109,7 +105,7 @@ def crowded(requirements, words, *more, **options) -> Training:
 
 
 TRAININGS = {
-    "lerobot": crowded("lerobot[pusht]==0.4.4", LEROBOT, inputs.episodes, named=GAP),
+    "lerobot": crowded("lerobot[pusht]==0.4.4", LEROBOT, inputs.episodes),
     "espnet": crowded(
         "espnet==202511 torch==2.12.1 torchaudio==2.11.0 typeguard==4.4.4 matplotlib", ESPNET, inputs.speech, "exp"
     ),
@@ -118,7 +114,7 @@ TRAININGS = {
     "scvi": crowded("scvi-tools==1.4.2", PROGRAMS / "with_scvi.py"),
     "llamafactory": on_two_ranks("llamafactory==0.9.5", LLAMA_FACTORY, inputs.chat_model, "out"),
     "olmo": on_two_ranks("ai2-olmo-core==3.0.0", PROGRAMS / "with_olmo.py", inputs.tokens),
-    "swift": on_two_ranks("ms-swift==4.6.0 torch==2.13.0", SWIFT, inputs.chat_model, "out", named=PLOTS),
+    "swift": on_two_ranks("ms-swift==4.6.0 torch==2.13.0", SWIFT, inputs.chat_model, "out"),
     "sbert": on_two_ranks("sentence-transformers[train]==6.3.0", PROGRAMS / "with_sbert.py", inputs.chat_model, "out"),
     "torchtune": Training(
         "torchtune==0.6.1 torchao==0.10.0 torchvision", TORCHTUNE, inputs.chat_model, "out", moves=True, crowded=False

@@ -173,8 +173,6 @@ def try_training(training: Training, home: Path) -> tuple[bool, str]:
     expected = results(plain, training.curves)
     found = results(disturbed, training.curves, colleague.names if colleague else ())
     differing = [name for name in expected | found if expected.get(name) != found.get(name)]
-    if training.named and training.named[1] in terminal:
-        differing = [name for name in differing if training.named[0] not in name]
     passes = (plain / "passes").stat().st_size
     repeated = (disturbed / "passes").stat().st_size - passes
     has_resumed = (0.25 * passes if training.moves else 0) <= repeated < killed_pass
