@@ -12,5 +12,7 @@ the training, on the ``disks`` of ``sites``. ``uploads`` searches what is stored
 ``failures`` plans where a script fails, ``records`` reads what it has done, and ``falls`` reads why a job has fallen
 back or stopped. ``habits`` draws state that is hard to save, and the ``changes`` that a user makes during a run.
 
+``file_habits`` draws ``text_logs``, ``shells`` and the ``cuts`` of a save, whose writes ``cut_writes`` counts.
+
 ``wide_data`` draws samplers, iterators and other sources of batches, and ``inputs`` writes the files that they read.
 """

@@ -28,14 +28,16 @@ from recipes.choices import (
     pairs_in,
     recipe_of,
 )
+from recipes.cuts import cut_in
 from recipes.falls import falls_in
+from recipes.file_habits import with_file_habits
 from recipes.full_host import full_host_of
 from recipes.habits import with_habits
 from recipes.hosts import can_have_names
 from recipes.in_use import in_use_of
 from recipes.records import terminal
 from recipes.rollbacks import summary
-from recipes.runners import started
+from recipes.runners import ranks_of, started
 from recipes.script import script_of
 from recipes.trial import Verdict, checked_resumes, measured_rollbacks, reduced, try_recipe
 from recipes.wide_data import wide_data_of
@@ -49,15 +51,13 @@ KEPT = CACHE / "recipes"
 @click.argument("words", nargs=-1, metavar="[SEED]... [CHOICE=VALUE]...")
 @click.option("--cover", type=click.IntRange(1), help="Take so many seeds from SEED on, which cover the most pairs.")
 @click.option("--count", type=click.IntRange(1), help="Take so many consecutive seeds from SEED on.")
-@click.option(
-    "--outputs", is_flag=True, help="Also draw two writers of files, and whether each job has an empty machine."
-)
-@click.option("--in-use", is_flag=True, help="As --outputs, and also draw what others do in the working directory.")
+@click.option("--outputs", is_flag=True, help="Also draw files and logs, empty machines, cut saves and a shell.")
+@click.option("--in-use", is_flag=True, help="Also draw files, machines, and what others do in the working directory.")
 @click.option("--full-host", is_flag=True, help="Train a large state, and draw the host's memory and disk.")
 @click.option("--wide-data", is_flag=True, help="Also draw samplers, iterators and files, and compare every batch.")
 @click.option("--plain", is_flag=True, help="Make only the given choices. The seed then only places the failures.")
 @click.option("--reduce", "reduces", is_flag=True, help="Reduce each failing script to the choices that matter.")
-@click.option("--without-daemons", is_flag=True, help="Test only the client library, which is much faster.")
+@click.option("--without-daemons", is_flag=True, help="Test only the client library, unless a seed has a shell.")
 @click.option("--visible-gpus", is_flag=True, help="For device=gpu, use the GPUs of this shell instead of simulating.")
 @click.option("--show", is_flag=True, help="Only print the scripts.")
 @click.option("--jobs", type=click.IntRange(1, 32), default=4, show_default=True, help="Scripts that run at a time.")
@@ -114,6 +114,8 @@ def main(
     elif wide_data:
         chosen = {seed: wide_data_of(seed, **each) for seed, each in chosen.items()}
     recipes = {seed: PLAIN | each if plain else recipe_of(seed, **each) for seed, each in chosen.items()}
+    if outputs and not plain:
+        recipes = {seed: with_file_habits(recipe, seed, given) for seed, recipe in recipes.items()}
     if not plain:
         recipes = {seed: with_habits(recipe, seed, given) for seed, recipe in recipes.items()}
     if without_daemons:
@@ -135,6 +137,8 @@ def main(
         raise click.UsageError("hosts=two, next_job=renamed and next_job=returned need root and `unshare`")
     covered = set().union(*map(pairs_in, recipes.values()))
     click.echo(f"{len(recipes)} scripts cover {len(covered)} of {len(COMPATIBLE_PAIRS)} compatible pairs of choices")
+    click.echo(f"ranks: {counted(map(ranks_of, recipes.values()))}")
+    click.echo(f"machines: {counted(recipe['machines'] for recipe in recipes.values())}")
     with (
         tempfile.TemporaryDirectory(prefix="seamark-") as place,
         started(
@@ -179,8 +183,10 @@ def check(runners, place, recipe, seed, reduces):
         recipe = reduced(recipe, lambda plainer: attempt(plainer, kind).kind == kind)
     repeated = f" ({'; '.join(map(str, rollbacks))})" if rollbacks else ""
     falls = "".join(f", {rung}" for rung in rungs)
+    cut = cut_in(place / str(seed) / "job", recipe) or "no write: the saves have had fewer"
     lines = [
         f"{seed}: {kind} in {seconds:.0f} s{falls}{repeated}",
+        f"cut at {cut}" if recipe["cut_save"] != "no" else "",
         detail,
         described(recipe) if verdict.is_failure else "",
     ]

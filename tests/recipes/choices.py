@@ -117,6 +117,20 @@ _WRITERS = (
 )
 OUTPUTS = {"writer": _WRITERS.split(), "second_writer": _WRITERS.split(), "machines": ["same", "bucket", "directory"]}
 """The choices that only `outputs_of` draws. Unless ``machines`` is "same", it is all that the next job inherits."""
+WITHIN_A_JOB = ["tee", "tee_unbuffered", "rm_rf"]
+"""The shells that a second job can't continue, because their own commands would run again."""
+_FILE_HABITS = {
+    "rank_file": "no plain pid time",
+    "text_log": "no reopened kept logging",
+    "log_suffix": ".txt .log .out .tsv .md none",
+    "log_ranks": "first all",
+    "foreign_line": "no after_sigterm after_kill",
+    "cut_save": "no periodic emergency",
+    "cut_write": " ".join(map(str, range(1, 61))),
+    "shell": " ".join(["no", *WITHIN_A_JOB, "in_a_row"]),
+}
+FILE_HABITS = {name: values.split() for name, values in _FILE_HABITS.items()}
+"""The choices that only file_habits.py draws."""
 _ACTIVITIES = {
     "edits": "no yes",
     "private_files": "no yes",
@@ -189,7 +203,7 @@ START_METHODS = ["fork", "forkserver"]
 A fork server imports torch again for each start of each rank, so fewer seeds draw it.
 """
 _OF_ALL_TRAINERS = {"trainer": list(TABLES), "rollback": ["short", "long"], "start_method": START_METHODS}
-_OF_ALL_TRAINERS |= OUTPUTS | IN_USE | FULL_HOST
+_OF_ALL_TRAINERS |= OUTPUTS | FILE_HABITS | IN_USE | FULL_HOST
 _OF_TABLES = {
     name: list(dict.fromkeys(value for table in TABLES.values() for value in table.get(name, ())))
     for name in itertools.chain(*TABLES.values())
@@ -199,6 +213,7 @@ CHOICES = _OF_ALL_TRAINERS | _OF_TABLES | WIDE_DATA | HABITS
 PLAIN = {name: values[0] for name, values in CHOICES.items()}
 
 _FILES = ("text_file", "binary_file")
+_SECOND_JOB = "machines failure=sigterm second_failure=sigterm"
 _NO_CLOSURE = "scaler accumulation optimizers"
 _CONFLICTS = {
     "closure": _NO_CLOSURE,
@@ -248,7 +263,7 @@ _CONFLICTS = {
     "data_state=worker_order": "workers=no workers=yes",
     "trainer=transformers": "data_state=relabelled",
     # changes.py knows only one working directory.
-    "change": " ".join(["failure=no", "machines", *IN_USE]),
+    "change": " ".join(["failure=no", "machines", "foreign_line", "shell", *IN_USE]),
     **{f"change={change}": "failure=sigterm second_failure=sigterm" for change in IN_A_JOB},
     **{f"change={change}": "second_failure=no second_failure=kill second_failure=exception" for change in BETWEEN_JOBS},
     # A job does not copy installed packages.
@@ -256,6 +271,18 @@ _CONFLICTS = {
     # The first stage would have ended with the earlier number of epochs.
     "stages=in_turn": "change=more_epochs",
     "stages=in_a_loop": "change=more_epochs",
+    "cut_save": "machines=same next_job hosts",
+    "cut_save=periodic": "failure=no failure=exception failure=sigterm",
+    "cut_save=emergency": "failure=no failure=exception failure=kill",
+    # The next job has to find the same disk.
+    "foreign_line": " ".join(["text_log=no", "machines", "shell", *IN_USE]),
+    "foreign_line=after_sigterm": "failure=no failure=exception failure=kill",
+    "foreign_line=after_kill": "failure=no failure=exception failure=sigterm",
+    "shell": " ".join(["device", *IN_USE, *FULL_HOST]),
+    **{f"shell={shell}": _SECOND_JOB for shell in WITHIN_A_JOB},
+    "shell=rm_rf": f"{_SECOND_JOB} output=no output=numbered output=dated",
+    # Each training needs a folder and a seed of its own.
+    "shell=in_a_row": "output=no split",
 }
 """What torch itself can't combine, or what means nothing. A bare name stands for all its values but the plainest."""
 
@@ -276,6 +303,8 @@ CONFLICTS = {
 def _is_known(trainer: str, name: str, value: str) -> bool:
     if name in WIDE_DATA:
         return trainer == "no" or value in _WIDE_DATA_OF_TRAINERS[name]
+    if name == "shell":
+        return trainer == "no" or value == "no"
     if name in HABITS:
         return trainer == "no" or value in _HABITS_OF_TRAINERS[name]
     return name in _OF_ALL_TRAINERS or value in TABLES[trainer].get(name, [PLAIN[name]])
@@ -357,7 +386,7 @@ def from_description(text: str) -> Recipe:
 
 
 def _pairs(chosen: list[tuple[str, str]]) -> set[frozenset]:
-    left_out = {"second_optimizer", "start_method", *OUTPUTS, *IN_USE, *FULL_HOST, *WIDE_DATA, *HABITS}
+    left_out = {"second_optimizer", "start_method", *OUTPUTS, *FILE_HABITS, *IN_USE, *FULL_HOST, *WIDE_DATA, *HABITS}
     chosen = [each for each in chosen if each[0] not in left_out]
     return {frozenset(pair) for pair in itertools.combinations(chosen, 2) if pair[0][0] != pair[1][0]}
 

@@ -12,6 +12,7 @@ from recipes.choices import Recipe, from_description, writers_in
 from recipes.in_use import is_in_use
 from recipes.runners import ranks_of
 from recipes.script import statements
+from recipes.shells import trainings_in
 
 APPENDED = ("csv", "jsonl", "tensorboard")
 KEPT = Path(__file__).with_name("kept")
@@ -53,7 +54,7 @@ def planned_failures(script: str, plain: Path, recipe: Recipe, seed: int) -> dic
         last = lines[-1][1]
         # As docs/train/same-run.md says, a job that is stopped before its first step leaves no run.
         needs_run = recipe["output"] != "no" or recipe["handler"] != "no" or recipe["log"] in APPENDED
-        needs_run |= bool(writers_in(recipe))
+        needs_run |= bool(writers_in(recipe)) or recipe["rank_file"] != "no" or recipe["text_log"] != "no"
         first = min(5, last) if kind == "sigterm" and (needs_run or recipe["trainer"] != "no") else 0
         if is_in_use(recipe) and kind in ("sigterm", "vanish"):
             # The job has to pause for the others, and to take a checkpoint after that.
@@ -61,7 +62,19 @@ def planned_failures(script: str, plain: Path, recipe: Recipe, seed: int) -> dic
         if recipe["change"] != "no":
             # The change has to come in the midst of the training.
             first, lines = min(5, last - 2), [(line, updates) for line, updates in lines if updates < last - 1]
-        if recipe["rollback"] == "long" and number == 0:
+        if recipe["foreign_line"] == "after_kill" and kind == "vanish":
+            first = last // 2
+        # Of trainings in a row, the last one fails, when it has a run.
+        start = last - len(trainings_in(plain)[-1]) if recipe["shell"] == "in_a_row" else 0
+        if start:
+            first = min(start + 5, last)
+        cuts = number == 0 and recipe["cut_save"] != "no"
+        if cuts:
+            # A checkpoint has to come before the one that is cut, and the training has to go on after it.
+            first = max(first, start + (last - start) // 3)
+            end = max(first + 1, start + 2 * (last - start) // 3)
+            lines = [(line, updates) for line, updates in lines if updates <= end]
+        elif recipe["rollback"] == "long" and number == 0:
             # The last step has a snapshot.
             first, lines = int(0.8 * last), [(line, updates) for line, updates in lines if updates < last - 1]
         # Before a return to the first machine, the job on the second one has to train too.
@@ -77,7 +90,7 @@ def planned_failures(script: str, plain: Path, recipe: Recipe, seed: int) -> dic
         }
         line = min(lots, key=lots.get)
         visit = early[line] + int(share * visits[line])
-        calls[line] = f'probe.fail({number}, "{kind}", rank={rank}, visit={1 + visit})'
+        calls[line] = f'probe.fail({number}, "{kind}", rank={rank}, visit={1 + visit}{", cuts=True" * cuts})'
         if recipe["rollback"] == "long" or stay:
             # An earlier failure would add snapshots. Visits count across restarts, so this one often hits the replay.
             earliest = [updates for each, updates in lines if each == line][visit]

@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 from typing import NamedTuple
 
-from recipes import machines
 from recipes.choices import Recipe, writers_in
 
 RUNGS = {"the start of the epoch": "anchor", "a replay": "replay", "the script's own checkpoint": "own resume"}
@@ -21,6 +20,13 @@ OBSTACLES = {
     ("memory", "t_strings"): r"\bmemory\b|Template",
 }
 """The choices whose state no snapshot has to hold, and what a message about each has to name."""
+OPEN_WRITERS = {
+    "gzip_kept": r"\bkept-\S+\.gz|(?i:gzip)",
+    "zip_kept": r"\bkept-\S+\.zip|ZipFile",
+    "parquet_kept": r"\bkept-\S+\.parquet|ParquetWriter",
+    "hdf5_kept": r"\bkept-\S+\.h5|h5py",
+}
+"""The writers that no resume can continue, and what a message about each has to name."""
 
 
 class Fall(NamedTuple):
@@ -30,6 +36,15 @@ class Fall(NamedTuple):
 
 def obstacles_of(recipe: Recipe) -> list[str]:
     """A pattern for each true cause of a fall or a stop that the recipe has."""
+    return _obstacles_in_state(recipe) + [OPEN_WRITERS[name] for name in writers_in(recipe) & OPEN_WRITERS.keys()]
+
+
+def has_true_cause(fall: Fall, recipe: Recipe) -> bool:
+    """State that is not saved may show only as a difference in a repeated step, but an open file has to be named."""
+    return bool(_obstacles_in_state(recipe)) or any(re.search(each, fall.message) for each in obstacles_of(recipe))
+
+
+def _obstacles_in_state(recipe: Recipe) -> list[str]:
     found = [pattern for (name, value), pattern in OBSTACLES.items() if recipe[name] == value]
     is_kept = recipe["source"].endswith("generator") or recipe["iterator"] == "kept"
     if recipe["prefetch"] != "no" and is_kept:
@@ -43,10 +58,6 @@ def obstacles_of(recipe: Recipe) -> list[str]:
     if recipe["change"] == "code" and recipe["place"] == "package":
         # The edit of an installed package shows only in the repeated steps.
         found.append(r"differs")
-    if writers_in(recipe):
-        found.append(r"thread|file|stream")
-    if recipe["checkpoints"] == "resumed" and machines.vanishes(recipe):
-        found.append(r"checkpoint")
     return found
 
 

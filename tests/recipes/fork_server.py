@@ -69,6 +69,18 @@ def run_rank(rank, resumes):
         runpy.run_path(os.path.abspath(sys.argv[0]), run_name="__main__")
 
 
+def has_vanished():
+    """Kills all processes of the job if the machine's loss is requested, and returns whether it is."""
+    if not Path("../records/vanish").exists():
+        return False
+    # No process may react to the end of another.
+    for action in (psutil.Process.suspend, psutil.Process.kill):
+        for process in psutil.Process().children(recursive=True):
+            with contextlib.suppress(psutil.NoSuchProcess):
+                action(process)
+    return True
+
+
 def run_ranks(ranks, resumes, timeout):
     with socket.create_server(("127.0.0.1", 0)) as free:
         os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT=str(free.getsockname()[1]))
@@ -84,10 +96,7 @@ def run_ranks(ranks, resumes, timeout):
     while len(codes) < ranks and (is_stopped or not any(codes)) and time.monotonic() < end:
         child, status = os.waitpid(-1, os.WNOHANG)
         codes += [os.waitstatus_to_exitcode(status)] * bool(child)
-        if Path("../records/vanish").exists():
-            for process in psutil.Process().children(recursive=True):
-                with contextlib.suppress(psutil.NoSuchProcess):
-                    process.kill()
+        if has_vanished():
             return VANISHED
         if request.exists():
             request.unlink()
@@ -117,7 +126,11 @@ def run_job(ranks, timeout):
         if code in (0, PREEMPTED, ABORTED, VANISHED, TIMED_OUT) or failures > RESTARTS:
             break
     if code not in (0, VANISHED):
-        save_all(host_memory(), ranks_have_ended=True)
+        writer = fork(lambda: save_all(host_memory(), ranks_have_ended=True))
+        while not os.waitpid(writer, os.WNOHANG)[0]:
+            if has_vanished():
+                return VANISHED
+            time.sleep(0.01)
     return STOPPED if code == ABORTED else code
 
 
@@ -136,6 +149,9 @@ class Order(socketserver.StreamRequestHandler):
         tempfile.tempdir = None
         os.chdir(directory)
         sys.path[0] = os.path.abspath("../site-packages")
+        if os.path.exists(customizing := f"{sys.path[0]}/sitecustomize.py"):
+            os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, (sys.path[0], os.environ.get("PYTHONPATH"))))
+            runpy.run_path(customizing)
         for number in (1, 2):
             os.dup2(os.open("../terminal", os.O_WRONLY | os.O_APPEND | os.O_CREAT), number)
         self.wfile.write(b"%d\n" % (run_job(ranks, timeout) if resumes else run_ranks(ranks, False, timeout)))

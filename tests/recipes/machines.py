@@ -21,7 +21,12 @@ TRAINING_SECONDS, SAVE_EVERY = 4.0, 1.0
 
 
 def vanishes(recipe: Recipe) -> bool:
-    """Whether a machine is lost without notice, which is what ``kill`` means on empty machines."""
+    """Whether a machine is lost without notice, which is what ``kill`` means on empty machines.
+
+    With ``foreign_line=after_kill``, it comes back with its working directory.
+    """
+    if recipe["cut_save"] != "no" or recipe["foreign_line"] == "after_kill":
+        return True
     return recipe["machines"] != "same" and "kill" in (recipe["failure"], recipe["second_failure"])
 
 
@@ -47,10 +52,11 @@ def variables_of(disk: str, recipe: Recipe) -> dict[str, str]:
 @contextmanager
 def unused_host(home: Path, recipe: Recipe) -> Iterator[Host]:
     """The host of a job that nobody else works on. An empty machine has only a copy of the inputs in ``home/work``."""
-    if recipe["machines"] == "same":
+    if recipe["machines"] != "same":
+        shutil.rmtree(home / "work")
+        shutil.copytree(home / "inputs", home / "work")
+    elif not vanishes(recipe):
         yield Host(home / "work", {})
         return
-    shutil.rmtree(home / "work")
-    shutil.copytree(home / "inputs", home / "work")
     with tempfile.TemporaryDirectory(prefix="seamark-") as disk:
         yield Host(home / "work", variables_of(disk, recipe))

@@ -64,7 +64,8 @@ def _after_update(optimizer, *_):
     while RANK == 0 and pause.exists():
         time.sleep(0.01)
     if (pace := RECORDS / "pace").exists():
-        time.sleep(float(pace.read_text()))
+        # Further checkpoints have to fall due until one of them is cut.
+        time.sleep(float(pace.read_text()) * (3 if (RECORDS / "cutting").exists() else 1))
 
 
 def _state_bytes():
@@ -169,16 +170,28 @@ def batch(inputs, *place):
     _append("batches", f"{' '.join(map(str, place))} {checksum:08x}\n")
 
 
-def fail(number, kind, *, rank, visit):
-    """Causes a failure when a rank gets here for the given time, counted over all its processes."""
+def _vanish():
+    with contextlib.suppress(FileExistsError):
+        os.mknod(RECORDS / "vanish")
+    os.kill(os.getpid(), signal.SIGSTOP)
+
+
+def fail(number, kind, *, rank, visit, cuts=False):
+    """Causes a failure when a rank gets here for the given time, counted over all its processes.
+
+    With ``cuts``, the machine vanishes at a later write to the checkpoint directory.
+    """
     if rank != RANK or _append(f"visits-{number}", ".") != visit:
         return
     _append("failures", f"{number}\n")
+    if cuts:
+        os.mknod(RECORDS / "cutting")
+        if kind == "vanish":
+            return
     if kind == "kill":
         _kill()
     if kind == "vanish":
-        os.mknod(RECORDS / "vanish")
-        os.kill(os.getpid(), signal.SIGSTOP)
+        _vanish()
     if kind == "exception":
         raise RuntimeError(f"the planned failure {number}")
     from seamark._worker.stops import preemption
@@ -225,6 +238,9 @@ def digests(value, path=""):
 
 
 def finish(**results):
+    if (RECORDS / "cutting").exists():
+        # The checkpoints have had too few writes for the cut.
+        _vanish()
     _append("results", json.dumps(digests(results)) + "\n")
     counters = torch._dynamo.utils.counters
     _append("compilations", f"{counters['stats']['unique_graphs']} graphs, {counters['graph_break'].total()} breaks\n")

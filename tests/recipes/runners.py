@@ -13,7 +13,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 
-from recipes import full_host, made_up_secrets
+from recipes import full_host, machines, made_up_secrets
 from recipes.choices import Recipe
 from recipes.hosts import Host
 from seamark._base.environment import CHECKPOINT_DIR
@@ -49,6 +49,10 @@ def _variables_of_user(home: Path, recipe: Recipe) -> dict[str, str]:
     return variables | made_up_secrets.VARIABLES if has_secrets else variables
 
 
+def _python_path(home: Path) -> str:
+    return os.pathsep.join(filter(None, (str(home / "site-packages"), os.environ.get("PYTHONPATH"))))
+
+
 def _attend(runs: Sequence[Run], records: Path) -> int:
     """Stops the commands of all hosts as the script requests, and returns the job's exit code."""
     sigterm = records / "sigterm"
@@ -71,7 +75,10 @@ def _attend(runs: Sequence[Run], records: Path) -> int:
 
 
 class Runners:
-    """Each method runs ``home/train.py`` on its hosts, appends to ``home/terminal``, and returns the exit code."""
+    """Each method runs ``home/train.py`` on its hosts, appends to ``home/terminal``, and returns the exit code.
+
+    A recipe with a shell runs ``home/run.sh`` instead, and its jobs always have daemons.
+    """
 
     def __init__(self, home: Path, stack: ExitStack, *, has_daemons: bool, simulates: bool) -> None:
         self._prefixes = PREFIXES if simulates else PREFIXES | {"gpu": ()}
@@ -81,38 +88,49 @@ class Runners:
         self._cluster = has_daemons and stack.enter_context(suite(home / "s", agents=1, slots=64, env=self._variables))
 
     def run_plainly(self, home: Path, recipe: Recipe) -> int:
-        return self._fork(home, recipe, Host(home / "work", {}), {}, resumes=False)
+        if recipe["shell"] == "no":
+            return self._fork(home, recipe, Host(home / "work", {}), {}, resumes=False)
+        command = [*self._prefixes[recipe["device"]], "bash", home / "run.sh"]
+        env = os.environ | self._variables | _variables_of_user(home, recipe) | {"PYTHONPATH": _python_path(home)}
+        with (home / "terminal").open("a") as log:
+            options = {"cwd": home / "work", "env": env, "stdout": log, "stderr": log}
+            return subprocess.run(command, **options, timeout=TIMEOUT, check=False).returncode
 
     def run_job(self, home: Path, recipe: Recipe, checkpoint_dir: str, hosts: Sequence[Host]) -> int:
-        """With ``checkpoint_dir`` or in a container, the job has daemons of its own."""
+        """With ``checkpoint_dir``, in a container or on a machine that vanishes, the job has daemons of its own."""
         try:
             with full_host.equipped(home, recipe, hosts) as equipped:
-                if self._cluster:
+                if self._cluster or recipe["shell"] != "no":
                     return self._submit(home, recipe, checkpoint_dir, equipped)
                 (host,) = equipped
                 variables = {CHECKPOINT_DIR: checkpoint_dir} if checkpoint_dir else {}
                 return self._fork(home, recipe, host, variables, resumes=True)
         finally:
-            for request in ("sigterm", "vanish", "had-snapshot"):
+            for request in ("sigterm", "vanish", "cutting", "had-snapshot"):
                 (home / "records" / request).unlink(missing_ok=True)
 
     def _submit(self, home: Path, recipe: Recipe, checkpoint_dir: str, hosts: Sequence[Host]) -> int:
-        has_own_daemons = bool(checkpoint_dir or hosts[0].container)
+        has_own_daemons = bool(checkpoint_dir or hosts[0].container or machines.vanishes(recipe) or not self._cluster)
         options = ["--standalone"] if has_own_daemons and len(hosts) == 1 else []
         options += ["--checkpoint-dir", checkpoint_dir] if checkpoint_dir else []
-        options += ["--nproc-per-node", str(ranks_of(recipe) // len(hosts)), "--auto-resume"]
-        # One import for all processes of the job, where the default has one for each rank and each standby.
-        modules = IMPORTS_OF_TRAINERS.get(recipe["trainer"], "torch.distributed")
-        options += ["--preload", f"numpy,torch,torch._dynamo,{modules}{IMPORTS.get(recipe['parallelism'], '')}"]
-        path = os.pathsep.join(filter(None, (str(home / "site-packages"), os.environ.get("PYTHONPATH"))))
+        options.append("--auto-resume")
+        if recipe["shell"] == "no":
+            script = home / "train.py"
+            options += ["--nproc-per-node", str(ranks_of(recipe) // len(hosts))]
+            # One import for all processes of the job, where the default has one for each rank and each standby.
+            modules = IMPORTS_OF_TRAINERS.get(recipe["trainer"], "torch.distributed")
+            options += ["--preload", f"numpy,torch,torch._dynamo,{modules}{IMPORTS.get(recipe['parallelism'], '')}"]
+        else:
+            script = home / "run.sh"
+            options += ["--", "bash"]
         usual = os.environ | self._variables if has_own_daemons else self._cluster.env
-        more = {"name": f"job-{next(self._numbers)}", "script": home / "train.py", "quiet": False}
+        more = {"name": f"job-{next(self._numbers)}", "script": script, "quiet": False}
         with ExitStack() as stack:
             terminal = stack.enter_context((home / "terminal").open("a"))
             runs = []
             for number, host in enumerate(hosts):
                 prefix = (*host.prefix, *self._prefixes[recipe["device"]])
-                prefix += ("env", "--chdir", str(host.work), f"PYTHONPATH={path}")
+                prefix += ("env", "--chdir", str(host.work), f"PYTHONPATH={_python_path(home)}")
                 env = usual | _variables_of_user(home, recipe) | host.variables
                 run = Run(home / f"host-{number}", *options, env=env, prefix=prefix, **more)
                 runs.append(stack.enter_context(closing(run)))

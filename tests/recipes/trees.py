@@ -13,11 +13,13 @@ from pathlib import Path
 
 import torch
 
-from recipes import probe
+from recipes import probe, text_logs
 from support.curves import DURATIONS, curves_in
 
 DATES = re.compile(r"(?<![\d.])\d{19}|[A-Z][a-z]{2}\d\d_\d\d-\d\d-\d\d(_[\w.-]*\w)?")
 """A date in a name. transformers puts the name of the host behind it."""
+PIDS = re.compile(r"(?<=scores-rank\d-)\d+")
+"""The process in the name of a rank's file."""
 
 
 def comparable(digests: dict[str, str], home: Path) -> dict[str, str]:
@@ -39,7 +41,7 @@ def tree_of(home: Path) -> dict[str, list[dict[str, str]]]:
             except Exception as error:
                 content = f"unreadable in {home.name}: {error!r}"
             name = DATES.sub("TIME", str(path.relative_to(home / "work")))
-            tree.setdefault(name, []).append(comparable(probe.digests(content), home))
+            tree.setdefault(PIDS.sub("PID", name), []).append(comparable(probe.digests(content), home))
     return tree
 
 
@@ -48,6 +50,8 @@ def _content(path: Path) -> object:
         return curves_in(path) if any(path.glob("*.tfevents.*")) else "a directory"
     if path.name == "training_args.bin":
         return "a pickle with the paths and the ranks' addresses"
+    if path.stem == text_logs.STEM:
+        return text_logs.lines_of_run(path)
     match path.suffix:
         case ".pt" | ".pth" | ".ckpt":
             return torch.load(path, map_location="cpu", weights_only=False)

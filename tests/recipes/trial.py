@@ -12,11 +12,12 @@ from collections.abc import Callable, Collection, Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from recipes import full_host, machines, probe
+from recipes import full_host, machines, probe, shells, text_logs
 from recipes.changes import TRUE_REASONS, ChangingUser, make_change
 from recipes.choices import PLAIN, Recipe, is_full_host, is_valid
+from recipes.cuts import cutting
 from recipes.failures import Plan, failure_kinds, planned_failures
-from recipes.falls import falls_in, obstacles_of, reason_in
+from recipes.falls import falls_in, has_true_cause, obstacles_of, reason_in
 from recipes.in_use import is_in_use
 from recipes.inputs import write_inputs
 from recipes.jobs_in_use import JobsInUse
@@ -28,9 +29,8 @@ from recipes.script import launcher_of, script_of, statements, with_calls
 from recipes.trees import comparable, differing, tree_of
 from recipes.wide_data import other_batches
 
-OF_WRITERS = r"\b(kept|reopened|rewritten|mapped|rows|history|rotating|boards|samples|saved)-(\d\b|\*)"
-"""The paths in templates/writers.py.jinja. A note about one of them may be a true warning."""
 OF_CHANGES = r"edited|changed"
+OF_LAUNCHERS = r"Restarts are faster if Seamark starts the ranks"
 SECOND_RESUME = "differs slightly, so the run resumes again"
 PROGRESS = re.compile(
     r"auto-resume is attached|the training continues from step \d+, which is saved in \S+( to start again, .*)?$"
@@ -172,10 +172,14 @@ def _prepare(home: Path, recipe: Recipe, script: str) -> None:
         (home / "site-packages/trainer.py").write_text(script)
         script = launcher_of(recipe)
     (home / "train.py").write_text(script)
+    if recipe["shell"] != "no":
+        (home / "run.sh").write_text(shells.shell_script_of(recipe))
 
 
 def _run(runners: Runners, job: Path, recipe: Recipe) -> Outcome:
     def run_job(checkpoint_dir: str) -> int:
+        if recipe["foreign_line"] != "no":
+            text_logs.add_foreign_line(job)
         with machines.unused_host(job, recipe) as host:
             return runners.run_job(job, recipe, checkpoint_dir, [host])
 
@@ -208,7 +212,7 @@ def _harm(jobs: JobsInUse) -> Verdict | None:
 def _run_jobs(run_next: Callable[[str], int], job: Path, recipe: Recipe) -> Outcome:
     """Repeats the command after each preemption and each lost machine."""
     kinds = failure_kinds(recipe)
-    with machines.checkpoint_dir(recipe) as checkpoint_dir:
+    with machines.checkpoint_dir(recipe) as checkpoint_dir, cutting(job, recipe, checkpoint_dir):
         for _ in range(1 + kinds.count("sigterm") + kinds.count("vanish")):
             if (code := run_next(checkpoint_dir)) not in (PREEMPTED, VANISHED):
                 break
@@ -262,6 +266,9 @@ def _other_files(plain: Path, job: Path, recipe: Recipe, of_others: Collection[s
     found = ownership.tree_of_run(tree_of(job), _warnings(job))
     if names := differing(wanted, found):
         yield Verdict("other files", f"{names[0]} and {len(names) - 1} more")
+    added = len(records(job, "foreign-lines"))
+    if (kept := text_logs.count_foreign_lines(job)) != added:
+        yield Verdict("other files", f"the log has {kept} of the user's {added} lines")
 
 
 def _needless_costs(plain: Path, job: Path, recipe: Recipe, outcome: Outcome) -> Iterator[Verdict]:
@@ -270,13 +277,17 @@ def _needless_costs(plain: Path, job: Path, recipe: Recipe, outcome: Outcome) ->
     if recipe["failure"] == "no" and wanted != found:
         yield Verdict("more compilations", f"{found} instead of {wanted}")
     falls = falls_in(terminal(job))
-    if falls and not obstacles_of(recipe):
-        yield Verdict("needless fall", falls[0].message)
+    yield from (Verdict("needless fall", fall.message) for fall in falls if not has_true_cause(fall, recipe))
+    if recipe["shell"] == "in_a_row" and shells.has_trained_again(plain, job):
+        yield Verdict("lost progress", "a finished training was trained again")
     failures = sum(len(records(job, name)) for name in ("failures-*", "oom-kills", "killed-writes-*"))
     # These scripts have no noise, so a second resume has to end in a fall or a refusal.
     lost = len(falls) + bool(outcome.refusal)
     second_resumes = min(terminal(job).count(SECOND_RESUME), lost)
-    if len(records(job, "seeds-0")) > 1 + failures + lost + second_resumes:
+    # Each job may start the finished programs of a shell again.
+    jobs = 1 + sum(kind in ("sigterm", "vanish") for kind in failure_kinds(recipe))
+    finished = jobs * (len(records(plain, "seeds-0")) - 1)
+    if len(records(job, "seeds-0")) > 1 + finished + failures + lost + second_resumes:
         yield Verdict("further restart", _last_error(job))
     if obstacles_of(recipe) or outcome.refusal:
         return
@@ -293,9 +304,11 @@ def _needless_costs(plain: Path, job: Path, recipe: Recipe, outcome: Outcome) ->
 def _needless_warnings(plain: Path, job: Path, recipe: Recipe, outcome: Outcome) -> Iterator[Verdict]:
     """The warnings that are about nothing that the seed has done."""
     ownership = _ownership(plain, recipe, outcome.of_others)
-    topics = [*obstacles_of(recipe), OF_WRITERS]
+    topics = obstacles_of(recipe)
     if recipe["change"] != "no":
         topics.append(OF_CHANGES)
+    if recipe["shell"] != "no":
+        topics.append(OF_LAUNCHERS)
     if records(job, "oom-kills") or records(job, "killed-writes-*") or {"kill", "vanish"} & {*failure_kinds(recipe)}:
         topics.append(SEMAPHORES_OF_KILLED)
     for note in sorted(_warnings(job) - _warnings(plain)):
