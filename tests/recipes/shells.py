@@ -10,9 +10,10 @@ from pathlib import Path
 from recipes.choices import WITHIN_A_JOB, Recipe
 from recipes.records import records
 
+LOG = "train.log"
 COMMANDS = {
-    "tee": "{python} ../train.py | tee train.log",
-    "tee_unbuffered": "PYTHONUNBUFFERED=1 {python} ../train.py | tee train.log",
+    "tee": "{python} ../train.py | tee {log}",
+    "tee_unbuffered": "PYTHONUNBUFFERED=1 {python} ../train.py | tee {log}",
     "rm_rf": "rm -rf out\n{python} ../train.py\ncp out/config.yaml used.yaml",
     "in_a_row": "for seed in 1 2; do\n    {python} ../train.py $seed\ndone",
 }
@@ -26,8 +27,14 @@ def shell_script_of(recipe: Recipe) -> str:
     lines = ["set -eo pipefail"]
     if recipe["shell"] in WITHIN_A_JOB:
         lines.append("echo started >> shell.txt")
-    lines.append(COMMANDS[recipe["shell"]].format(python=python))
+    lines.append(COMMANDS[recipe["shell"]].format(python=python, log=LOG))
     return "".join(f"{line}\n" for line in lines)
+
+
+def has_only_repeated_lines(plain: Path, job: Path) -> bool:
+    """Whether the job's log would be that of the reference if it had each line once."""
+    wanted, found = ((home / "work" / LOG).read_text().splitlines() for home in (plain, job))
+    return list(dict.fromkeys(found)) == wanted
 
 
 def trainings_in(plain: Path) -> list[list[str]]:

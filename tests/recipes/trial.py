@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from recipes import full_host, machines, probe, shells, text_logs
 from recipes.changes import TRUE_REASONS, ChangingUser, make_change
-from recipes.choices import PLAIN, Recipe, is_full_host, is_valid
+from recipes.choices import PLAIN, Recipe, is_full_host, is_valid, writers_in
 from recipes.cuts import cutting
 from recipes.failures import Plan, failure_kinds, planned_failures
 from recipes.falls import falls_in, has_true_cause, obstacles_of, reason_in
@@ -30,6 +30,7 @@ from recipes.trees import comparable, differing, tree_of
 from recipes.wide_data import other_batches
 
 OF_CHANGES = r"edited|changed"
+OF_MEMMAP = r"the script has not closed these files.*: (\S*mapped-\d\.dat(, )?)+$"
 OF_LAUNCHERS = r"Restarts are faster if Seamark starts the ranks"
 SECOND_RESUME = "differs slightly, so the run resumes again"
 PROGRESS = re.compile(
@@ -264,7 +265,10 @@ def _other_files(plain: Path, job: Path, recipe: Recipe, of_others: Collection[s
     ownership = _ownership(plain, recipe, of_others)
     wanted = ownership.tree_of_run(tree_of(plain), ())
     found = ownership.tree_of_run(tree_of(job), _warnings(job))
-    if names := differing(wanted, found):
+    names = differing(wanted, found)
+    if names == [shells.LOG] and shells.has_only_repeated_lines(plain, job):
+        yield Verdict("repeated output", f"{shells.LOG} has the lines of repeated steps again")
+    elif names:
         yield Verdict("other files", f"{names[0]} and {len(names) - 1} more")
     added = len(records(job, "foreign-lines"))
     if (kept := text_logs.count_foreign_lines(job)) != added:
@@ -307,6 +311,8 @@ def _needless_warnings(plain: Path, job: Path, recipe: Recipe, outcome: Outcome)
     topics = obstacles_of(recipe)
     if recipe["change"] != "no":
         topics.append(OF_CHANGES)
+    if "memmap" in writers_in(recipe) and recipe["machines"] != "same":
+        topics.append(OF_MEMMAP)
     if recipe["shell"] != "no":
         topics.append(OF_LAUNCHERS)
     if records(job, "oom-kills") or records(job, "killed-writes-*") or {"kill", "vanish"} & {*failure_kinds(recipe)}:
