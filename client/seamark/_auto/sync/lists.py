@@ -83,7 +83,7 @@ class OutputList(msgspec.Struct):
         at: when the list was written.
         roots: the directories that hold the entries.
         missing: the files whose present contents are not stored. Their entries, if any, have earlier contents.
-        tails: which bytes the run has appended to its logs, from ``Tails.export``.
+        tails: which bytes the run has appended to its logs, from ``Appends.export``.
         job, disks: a checksum of the job that has written the list, and the ``Disk.identity`` of each root.
         left: the size and the time of each file that is newer on the host's disk than its entry.
         removed: the outputs that the script has removed, and that an earlier machine may still have.
