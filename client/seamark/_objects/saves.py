@@ -10,6 +10,10 @@ from typing import NamedTuple
 NAME = re.compile(r"(step|snapshot)_(\d{8,})\.(\w*)\.([\w-]+)\.of-(\d+)\.job-(\d+)\.([0-9a-f]{16})")
 PIN = re.compile(r"step_(\d{8,})\.keep")
 """An empty file with this name keeps a step from being deleted, also in an ordinary directory."""
+ANCHORS = "anchor"
+"""The subfolder for the anchor, which has the layout of a checkpoint directory."""
+ABANDONED = "abandoned-"
+"""Begins the name of a subfolder in that layout, with the checkpoints that a run has gone back behind."""
 ROLLBACK = "resumed-from-{step}"
 """An empty file with this name records that ``--resume-step`` has taken effect, also in an ordinary directory."""
 

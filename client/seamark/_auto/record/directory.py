@@ -13,7 +13,7 @@ import itertools
 import os
 import shutil
 import struct
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from pathlib import Path
 
 from seamark._auto.record import finished, pieces, stored_records
@@ -26,7 +26,7 @@ from seamark._base.shown_paths import shown_path
 from seamark._base.urls import is_url
 from seamark._migrations.run import former_directory
 from seamark._objects import saves
-from seamark._objects.archive import CHUNKS, Archive
+from seamark._objects.archive import CHUNKS, JOBS, Archive
 from seamark._objects.locations import any_store, store_at
 from seamark._objects.store import abort_after
 from seamark._worker.connection.notices import some, tell_user
@@ -211,18 +211,29 @@ def is_in_use(path: str) -> bool:
     return False
 
 
+def check_owner(states: Iterable[str]) -> None:
+    """Raises an OSError if a newer job has taken over one of these directories in object storage."""
+    for state in states:
+        # A job that has only skipped the run's training owns nothing.
+        if (store := store_at(state)) and store.location in JOBS and (names := store.listing().objects):
+            Archive(store).check_owner(names)
+
+
 def remove_finished(path: str, states: list[str]) -> bool:
     """Removes a run that has finished, unless a newer job has taken it over. Returns whether it is gone."""
     try:
-        for store in filter(None, map(store_at, states)):
-            if names := store.listing().objects:
-                Archive(store).check_owner(names)
+        check_owner(states)
         for each in (path, *states):
             remove(each)
     except OSError as error:
-        tell_user(f"the run has finished, but its checkpoints stay, and the same command would resume them: {error}")
+        tell_of_remains(error)
         return False
     return True
+
+
+def tell_of_remains(error: OSError) -> None:
+    """Tells the user why a run that has finished is neither removed nor marked."""
+    tell_user(f"the run has finished, but its checkpoints stay, and the same command would resume them: {error}")
 
 
 def exists(path: str) -> bool:
@@ -266,9 +277,11 @@ def unused_states(own: str, programs: Collection[str], roots: Mapping[str, str])
         folders = any_store(parent, 0).listing().folders
     others = (path for name in folders if name.startswith(f"{DIRECTORY}-") and (path := f"{parent}/{name}") != own)
     for path in itertools.islice(others, MOST_NEIGHBOURS):
-        trainings = only(TrainingStarted, _events_in(path, tolerates=True))
+        events = _events_in(path, tolerates=True)
+        trainings = only(TrainingStarted, events)
         states = {absolute(each.directory, roots) for each in trainings if each.program in programs}
-        if any(map(saved_at, states)) and not finished.is_finished(path) and not is_in_use(path):
+        is_open = not finished.has_ended(events) and any(map(saved_at, states)) and not finished.is_finished(path)
+        if is_open and not is_in_use(path):
             yield path
 
 

@@ -12,12 +12,21 @@ import re
 import time
 from collections.abc import Mapping
 
+from seamark._auto.record.events import Event, Note, TrainingStarted, only
 from seamark._base.environment import CHECKPOINT_DIR
 from seamark._base.job_settings import KEEP_FINISHED
 from seamark._base.urls import is_url
 from seamark._objects.locations import any_store
 
 MARKER = "finished.json"
+ENDED_RUN = "all ranks have ended"
+"""The name of the `Note` of a run that only waits for the success of its job."""
+
+
+def has_ended(events: list[Event]) -> bool:
+    """Whether all ranks of the run with these events have reached the end of the script, and have not trained since."""
+    ends = [note.at for note in only(Note, events) if note.name == ENDED_RUN]
+    return bool(ends) and all(each.at <= max(ends) for each in only(TrainingStarted, events))
 
 
 def is_kept(environ: Mapping[str, str]) -> bool:

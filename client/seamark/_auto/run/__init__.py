@@ -2,4 +2,6 @@
 
 script_run  owns the run's phase, and passes each event on to the record and the files
 ending      stores the final checkpoint and the outputs of a finished run that stays
+finishing   completes the run when its last rank exits
+closing     removes the run, or marks it as finished, when its job has succeeded
 """

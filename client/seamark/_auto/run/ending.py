@@ -10,16 +10,14 @@ import sys
 from collections.abc import Sequence
 from typing import NoReturn
 
-from seamark._auto.record import directory, finished
+from seamark._auto.record import directory
 from seamark._auto.record.events import Note, RunRecord, only
-from seamark._auto.sync import compile_cache, lists
 from seamark._auto.sync.of_run import Travel
 from seamark._base.exceptions import ABORT_EXIT_CODE
 from seamark._checkpoint_files.saving import writing
-from seamark._objects.archive import Archive
 from seamark._objects.locations import store_at
 from seamark._objects.store import abort_after
-from seamark._worker.connection.notices import abort_job, report_found, tell_user
+from seamark._worker.connection.notices import abort_job, tell_user
 
 ENDED = "script has ended"
 """The name of the `Note` of a rank that has begun to store the end of the run."""
@@ -32,13 +30,14 @@ class Ending:
     Attributes:
         is_kept: whether the finished run stays.
         final_directories: where the final states of custom loops go.
-        dead_ends: the numbers of the training loops from whose final states no other run can continue.
+        step: the last step of the latest training loop.
     """
 
     def __init__(self, *, is_kept: bool = False) -> None:
-        self.is_kept, self._step, self._error = is_kept, 0, ""
+        self.is_kept = is_kept
+        self.step = 0
+        self._error = ""
         self.final_directories: list[str] = []
-        self.dead_ends: set[int] = set()
 
     def final_directory(self, run: str, number: int) -> str:
         """Returns the directory for the final state of the custom loop ``number`` of the run in ``run``."""
@@ -47,14 +46,15 @@ class Ending:
 
     def note_final_state(self, step: int, error: str = "") -> None:
         """Notes the last step of a training loop, and why its state could not be saved."""
-        self._step, self._error = step, self._error or error
+        self.step = step
+        self._error = self._error or error
 
     def write_final_state(self) -> None:
         """Writes this rank's part of the state that a trainer has kept in memory since its last step."""
         # Imported only here: a run is opened before the script imports torch.
         from seamark._engine.final_state import write_postponed
 
-        self.note_final_state(self._step, write_postponed())
+        self.note_final_state(self.step, write_postponed())
 
     def store_own_part(self, run: str, record: RunRecord, travel: Travel | None) -> None:
         """Stores this rank's final state, and the outputs of its host if it is the last rank there."""
@@ -76,61 +76,26 @@ class Ending:
             except OSError as error:
                 _fail("its last upload has failed", error)
 
-    def keep(self, run: str, states: Sequence[str], travel: Travel | None) -> bool:
-        """Marks the run as finished, and deletes what only served to resume it. Call it in the job's last rank.
+    def store_outputs(self, run: str, states: Sequence[str], travel: Travel | None) -> bool:
+        """Stores the outputs as the script has left them. Call it in the job's last rank.
 
-        Returns False if a directory has no room for the mark, so that the run has to be removed.
+        Returns False if a directory has no room for them, so that the run can't be kept.
         """
         try:
             self._send_outputs(travel)
-            for store in filter(None, map(store_at, states)):
-                Archive(store).check_owner()
-            # The next run of a trainer must not find this state in its output directory.
-            for path in (*(state for state in states if not f"{state}/".startswith(f"{run}/")), run):
-                if directory.exists(path):
-                    finished.mark(path)
+            directory.check_owner(states)
         except OSError as error:
-            # Two ranks can both find that they are the last.
-            with contextlib.suppress(OSError):
-                if finished.is_finished(run):
-                    return True
             if _is_upload(run, travel):
                 _fail("its last upload has failed", error)
             tell_user(f"the run has finished, but can't be kept: {error}")
             return False
-        with contextlib.suppress(OSError), writing():
-            self._tidy(run, states)
         return True
 
     def _send_outputs(self, travel: Travel | None) -> None:
         with writing():
-            warnings = travel.send_final(self._step) if travel else []
+            warnings = travel.send_final(self.step) if travel else []
         for warning in warnings:
             tell_user(warning)
-
-    def _tidy(self, run: str, states: Sequence[str]) -> None:
-        # Imported only here: a run is opened before the script imports torch.
-        from seamark._engine.final_state import keep_only
-
-        step = None
-        for number, state in enumerate(states):
-            final = f"{run}/final-{number + 1}"
-            place = final if directory.saved_steps(final) else state
-            step = max(directory.saved_steps(place), default=None)
-            earlier = sorted(directory.saved_steps(state) - ({step} if place == state else set()))
-            to_continue = earlier[-1:] if number in self.dead_ends else []
-            if place != state:
-                keep_only(state, to_continue)
-                report_found(state, None)
-            if step is not None:
-                keep_only(place, [step, *(to_continue if place == state else ())])
-            report_found(place, step, is_final=True)
-        if step is None or step < self._step or not self._step:
-            kept = "no checkpoint" if step is None else f"the checkpoint of step {step}"
-            tell_user(f"the state after the last step was not saved, so the finished run has {kept}")
-        for shelf in lists.shelves_of(run):
-            shelf.keep_only_newest()
-        compile_cache.remove(run)
 
 
 def _is_upload(run: str, travel: Travel | None) -> bool:

@@ -3,21 +3,18 @@
 from __future__ import annotations
 
 import atexit
-import contextlib
 import os
 import re
 import signal
 import sys
-import time
 from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from seamark._auto.files.aside import remove_link
 from seamark._auto.files.edits import NAMED, Edits
 from seamark._auto.files.inheritance import inherit
-from seamark._auto.files.journal import Journal, ancestors
+from seamark._auto.files.journal import ancestors
 from seamark._auto.files.outputs import Outputs
 from seamark._auto.phases import IN_LOOP, REPLAY, RERUN, RunEvent, RunPhase, ScriptPosition, stage_of_loop
 from seamark._auto.record import directory, finished, names
@@ -38,8 +35,9 @@ from seamark._auto.record.input_files import InputFiles
 from seamark._auto.record.parent import DEAD_END, Parent, find_parent
 from seamark._auto.record.restarts import UNPROTECTED, UnprotectedRestart
 from seamark._auto.record.stored_records import has_peers
-from seamark._auto.run.ending import ENDED, Ending
-from seamark._auto.sync.disks import disk_of
+from seamark._auto.run.ending import Ending
+from seamark._auto.run.finishing import RANKS as RANKS
+from seamark._auto.run.finishing import Finishing, present_notes, remove_links
 from seamark._auto.sync.from_parent import restore_outputs_of
 from seamark._auto.sync.of_run import TRAVELS, Travel
 from seamark._base import urls
@@ -61,8 +59,9 @@ from seamark._base.user_code import calling_packages
 from seamark._migrations.run import look_for_former_name
 from seamark._objects.locations import any_store
 from seamark._objects.store import StoreError, abort_after
-from seamark._worker.connection.notices import abort_job, print_line, report_found, some, tell_user
+from seamark._worker.connection.notices import abort_job, some, tell_user
 from seamark._worker.host import launched
+from seamark._worker.host.host_memory import HostMemory
 from seamark._worker.stops import preemption, script_handlers
 from seamark._worker.user_stops import QUIT_REASON, has_quit_debugger, is_job_interrupted
 
@@ -70,9 +69,6 @@ if TYPE_CHECKING:
     from seamark._state.schema import Metadata
 
 KEY = "seamark/run"
-EXIT_PATIENCE = 5.0
-RANKS, FINISHED = "ranks on the host", "finished"
-"""The names of the `Note` events for a host's rank count, and a finished rank."""
 PLACE = "directory of the run"
 """The name of the `Note` with the name of the run's directory, by which a restart finds it without asking a bucket."""
 OWN_RESUME = "left to its own resume"
@@ -93,6 +89,7 @@ class ScriptRun:
         notes: the values that earlier attempts have recorded, by name.
         has_state: whether a snapshot or checkpoint is expected to exist.
         is_left_to_script: whether the run has fallen back to the script's own resume, and so is not protected.
+        has_ended_before: whether the script has reached its end in an earlier attempt, whose job has not succeeded.
         is_repeated: whether this process continues an earlier attempt.
         is_in_custom_loop: whether a custom loop is currently training.
         watches_files: whether the hooks act. They don't in a process that is no rank, or after the run has finished.
@@ -123,6 +120,7 @@ class ScriptRun:
         self.notes: dict[str, Any] = {}
         self.has_state = self.is_repeated = self.is_in_custom_loop = self.is_refused = False
         self.is_left_to_script = False
+        self.has_ended_before = False
         self.watches_files = True
         self.travel: Travel | None = None
         self.ending = Ending()
@@ -138,6 +136,7 @@ class ScriptRun:
         """The path for the identity of the typed command."""
         self._set = -1
         self._store: Any = None
+        self._memory: HostMemory | None = None
 
     @property
     def is_in_script(self) -> bool:
@@ -199,10 +198,10 @@ class ScriptRun:
         ending = f"-{number}-{launched.checksum_of(self._argv):08x}" if number > 1 else ""
         name = self._path + ending
         area = f"{launched.RECORD}{number} {ending}"
-        memory = launched.job_memory() if number else None
+        self._memory = launched.job_memory() if number else None
         program = launched.program_of(self._argv)
         self.identity = os.path.basename(name)
-        self.record = record = RunRecord(self.record.roots, program, memory, area)
+        self.record = record = RunRecord(self.record.roots, program, self._memory, area)
         is_in_memory = any(not record.is_present(each) for each in only(TrainingStarted, record.read()))
         self.directory = name
         if number:
@@ -215,6 +214,7 @@ class ScriptRun:
         earlier = [event for event in events if event.program in ("", program) and not record.is_present(event)]
         states = {each.number: record.absolute(each.directory) for each in only(TrainingStarted, earlier)}
 
+        self.has_ended_before = finished.has_ended(earlier)
         self.travel = None
         if number and os.environ.get(CHECKPOINT_DIR):
             self.travel = Travel(record, area, number, self._argv)
@@ -556,7 +556,7 @@ class ScriptRun:
         return ABORT_EXIT_CODE
 
     def _has_missed_state(self) -> bool:
-        if not self.saved or not self.has_state or self.notes.get(UNPROTECTED) or self._present(RESUMED):
+        if not self.saved or not self.has_state or self.notes.get(UNPROTECTED) or present_notes(self.record, RESUMED):
             return False
         # A shell script may also call this program for another purpose.
         is_same = self.trainings or self.saved[-1].command == self.command or not launched.is_below_launcher()
@@ -583,86 +583,37 @@ class ScriptRun:
             self.ending.write_final_state()
 
     def finish(self) -> None:
-        """Cleans up a finished run at exit.
-
-        The last rank marks the run as finished, or removes it. Either way, the same command then trains from scratch.
-        """
+        """Completes a run whose script has ended without an error. Its state stays until the job has succeeded."""
         if not self._has_finished:
             return
         self._keeps_state = True
         self.watches_files = False
         if self.travel:
             self.travel.has_ended = True
-        # The shell script that has chosen a name may go on to use it.
-        named = {os.path.abspath(word.rpartition("=")[2]) for word in self._argv[1:]}
-        named |= {parent for path in named for parent in ancestors(path)}
-        links = [path for path in self.outputs.links if path not in named]
-        for link in links:
-            print_line(f"the output that the script calls {link} is in {self.outputs.links[link]}")
-        if not self.trainings:
-            self.remove_links(links)
-            if self.is_left_to_script and not launched.own_rank():
-                self._remove_unused_states()
+        finishing = self._finishing()
+        links = finishing.name_links(self._argv)
+        if self.trainings:
+            self.outputs.provisional.end()
+            self.outputs.finish(is_last_rank=False)
+            self._cancel_save()
+            finishing.end_rank(self.trainings, links, may_start_ranks=self._may_start_ranks)
             return
-        self.outputs.provisional.end()
-        self.outputs.finish(is_last_rank=False)
-        self._cancel_save()
-        if self.ending.is_kept:
-            self.ending.store_own_part(self.directory, self.record, self.travel)
-        self.record.wait_for_uploads()
-        self.record.add(Note(FINISHED, links), uploads=False)
-        if has_peers():
-            self.record.flush(syncs=True)
-            self._remove_links_of_host()
-        # In Lightning, rank 0 has started the others, and they may be killed when it exits.
-        end = time.monotonic() + EXIT_PATIENCE
-        while len(done := self._present(FINISHED)) < sum(note.value for note in self._present(RANKS)):
-            if not self._may_start_ranks:
-                return
-            if len(self._present(ENDED)) > len(done):
-                # That rank is uploading, and ends the job if that fails.
-                end = time.monotonic() + EXIT_PATIENCE
-            if time.monotonic() > end:
-                break
-            time.sleep(0.05)
-        self.outputs.finish(is_last_rank=True)
-        self.remove_links(self._links_at_end(done))
-        states = [self.record.absolute(each.directory) for each in self.trainings]
-        self.ending.dead_ends = {each.number for each in self.trainings if f"{DEAD_END} {each.number}" in self.notes}
-        if self.ending.is_kept and self.ending.keep(self.directory, list(dict.fromkeys(states)), self.travel):
-            return
-        for path in states if directory.remove_finished(self.directory, states) else ():
-            report_found(path, None)
+        self.remove_links(links)
+        if self.is_left_to_script and not launched.own_rank():
+            # Its states are unused, and without them the same command is protected again.
+            finishing.close_as_recorded(is_kept=False)
 
-    def _remove_unused_states(self) -> None:
-        """Removes the run that the script has finished by itself, so that the same command is protected again."""
-        states = {self.record.absolute(each.directory) for each in only(TrainingStarted, self.record.read())}
-        for path in states if directory.remove_finished(self.directory, sorted(states)) else ():
-            report_found(path, None)
+    def skip(self) -> None:
+        """Leaves out a run that `has_ended_before`. It is closed if this job succeeds."""
+        self._keeps_state = True
+        self._finishing().close_as_recorded(is_kept=self.ending.is_kept)
 
-    def _links_at_end(self, finished_ranks: list[Note]) -> list[str]:
-        earlier = [path for path, first in self.outputs.journal.first.items() if first.kind == "link"]
-        return [*earlier, *(path for note in finished_ranks for path in note.value)]
-
-    def _remove_links_of_host(self) -> None:
-        """Removes the links on this host's own disks once its ranks have finished. The job's last rank can't."""
-        first = self.record.rank - int(os.environ.get("LOCAL_RANK", "0"))
-        ranks = range(first, first + int(os.environ.get("LOCAL_WORLD_SIZE", "1")))
-        done = [note for note in self._present(FINISHED) if note.rank in ranks]
-        if len(done) == len(ranks):
-            self.remove_links(link for link in self._links_at_end(done) if not disk_of(link).is_shared)
+    def _finishing(self) -> Finishing:
+        return Finishing(self.directory, self.record, self.outputs, self.travel, self.ending, self._memory)
 
     def remove_links(self, links: Iterable[str]) -> None:
         """Removes Seamark's symlinks, and the directories that the script created only to hold them."""
-        for link in filter(os.path.islink, links):
-            with contextlib.suppress(OSError):
-                remove_link(link)
-                made = Journal(self.record.read(only_host=True), self.record.absolute).first
-                for parent in filter(made.__contains__, ancestors(link)):
-                    os.rmdir(parent)
-
-    def _present(self, name: str) -> list[Note]:
-        return [note for note in only(Note, self.record.read()) if note.name == name and self.record.is_present(note)]
+        remove_links(self.record, links)
 
 
 _current: ScriptRun | None = None

@@ -20,9 +20,6 @@ from seamark._storage.memory.description import Description
 from seamark._storage.memory.index import HasSnapshot
 from seamark._storage.memory.retention import Version
 
-ANCHORS = "anchor"
-"""The subfolder for the anchor, which has the layout of a checkpoint directory."""
-
 
 class SavedFile(NamedTuple):
     """One file of a regular or emergency checkpoint, with its size in bytes and its Unix modification time."""
@@ -129,12 +126,12 @@ class StateDirectory(abc.ABC):
     @property
     def of_anchors(self) -> str:
         """The location of the subfolder for the anchor."""
-        return f"{self.path}/{ANCHORS}"
+        return f"{self.path}/{saves.ANCHORS}"
 
     def drop_anchors(self) -> None:
         """Removes the anchor, ignoring errors."""
         with contextlib.suppress(OSError):
-            self.store.delete_folder(ANCHORS)
+            self.store.delete_folder(saves.ANCHORS)
 
     def all_steps(self) -> set[int]:
         """Returns the steps that have a file in any format, complete or not."""

@@ -27,6 +27,8 @@ from seamark._base.system_calls import memfd_create
 MEMFD_NAME = "seamark-memory"
 SAVE_ORDER = "save order "
 """An area with this name prefix tells the fork server to write an emergency checkpoint when the job ends."""
+CLOSING_ORDER = "closing order "
+"""An area with this name prefix tells it to remove a run, or to mark it as finished, if the job succeeds."""
 SNAPSHOT = "snapshot "
 """An area with this name prefix is a staging buffer."""
 
