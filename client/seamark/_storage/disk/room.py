@@ -1,7 +1,7 @@
 """Pure rules for how many of Seamark's checkpoints fit on a disk beside the script's own next save.
 
 Seamark's checkpoints give way, the oldest first. The newest complete one is the exception, because the script may save
-only its weights. It goes only if the script has a checkpoint that is large enough to hold the whole training state.
+only its weights. It goes only for a save of the script that is large enough to hold the whole training state.
 """
 
 from __future__ import annotations
@@ -76,7 +76,7 @@ def plan_checkpoint(room: DiskSpace, size: int, wanted: int) -> Plan:
     if total - size < room.script:
         return Plan(0, removal_for_script(room, room.script))
     # The new checkpoint borrows the script's room until the one before it is removed.
-    return Plan(1, Removal(steps, newest=total - room.newest < size <= total and room.can_spare_newest))
+    return Plan(1, Removal(steps))
 
 
 def removal_for_script(room: DiskSpace, needed: int) -> Removal:

@@ -22,7 +22,7 @@ TWO_OLDER = {10: 100, 20: 100}
         (DiskSpace(0, TWO_OLDER, 100, script=100), Plan(1, Removal([10, 20]))),
         # The new one borrows the script's room, or replaces the last one if the script's can stand in.
         (DiskSpace(100, {}, 100, script=100), Plan(1, Removal([]))),
-        (DiskSpace(90, {}, 100, script=80), Plan(1, Removal([], newest=True))),
+        (DiskSpace(90, {}, 100, script=80), Plan(1, Removal([]))),
         (DiskSpace(90, {}, 100, script=30), Plan(1, Removal([]))),
         (DiskSpace(90, {}, 100, is_newest_fixed=True, script=80), Plan(1, Removal([]))),
         # No checkpoint fits beside the script's.
