@@ -9,9 +9,11 @@ from seamark._base.exceptions import RestartAbort
 from seamark._checkpoint_files.marks import CheckpointError
 from seamark._objects.archive import Archive
 from seamark._state.schema import VERSION, Position, entries
-from seamark._storage.catalog import StepContents, steps_in
+from seamark._storage.catalog import StepContents, steps_in, trainings_in
 from seamark._storage.disk.disk_storage import DiskStorage
 from seamark._storage.disk.object_directory import open_directory
+from seamark._storage.disk.pruning import keep_only
+from seamark._storage.disk.rollback import drop_later
 from support.one_rank import Call
 
 
@@ -120,9 +122,8 @@ class Suite:
         new_job(location, 2, 3, 4, kept=2)
         assert {file.step for file in open_directory(location).files()} == {3, 4}
 
-    def test_at_most_one_periodic_checkpoint_is_given_up_for_earlier_files(self, location):
+    def test_a_run_goes_back_to_the_last_checkpoint_with_files(self, location):
         storage = new_job(location, 1, 2, 3)
-        assert storage.read_earlier(dict, range(2)) is None
         assert storage.read_earlier(dict, range(3)).step == 2
         storage.confirm_rollback(2)
         assert steps(location) == [1, 2]
@@ -140,3 +141,15 @@ class Suite:
         storage.confirm_rollback(1)
         assert (storage.write(2, state_at(20)), steps(location)) == ("", [1, 2])
         assert going_to(1).read(dict).state["totals"]["losses"] == [0.5, 20]
+
+    @pytest.mark.parametrize(("keeps_all", "kept"), [(True, [2, 3]), (False, [2])])
+    def test_going_back_keeps_the_requested_and_the_pinned_later_steps(self, location, keeps_all, kept):
+        new_job(location, 1, 2, 3)
+        open_directory(location).store.put("step_00000002.keep")
+        drop_later(open_directory(location), 1, keeps_all=keeps_all)
+        assert (steps(location), open_directory(location).pinned()) == ([1], set())
+        new_job(location, 2, 3, 4, 5, 6, kept=1)
+        keep_only(location, [6])
+        (abandoned,) = set(trainings_in(location)) - {location}
+        assert (steps(location), steps(abandoned), open_directory(abandoned).pinned()) == ([6], kept, {2})
+        assert new_job(abandoned).read(dict).state["totals"] == state_at(kept[-1])["totals"]

@@ -26,7 +26,7 @@ from seamark._storage.memory.index import small_entry, state_of
 OF_A_SAVE = re.compile(
     r"step_\d+\.done|shard(-\d+)+|snapshot_\d+_\w+|step_\d+_[0-9a-f]{16}|(step|snapshot)_\d+\..*\.json"
 )
-OF_SEAMARK = re.compile(r"_seamark(?!\.jobs|\.parent|.*\.removed)|(loop|trainer|training|final)-\d+$")
+OF_SEAMARK = re.compile(r"_seamark(?!\.jobs|\.parent|.*\.removed)|(loop|trainer|training|final)-\d+$|abandoned-\d")
 DEEPEST, MOST_FOLDERS = 2, 200
 """Limits on searching the user's own folders: the maximum depth, and the maximum number of subfolders of each."""
 

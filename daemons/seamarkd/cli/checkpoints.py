@@ -25,6 +25,7 @@ from seamark._auto.record.events import TrainingStarted, only, read_events
 from seamark._base import urls
 from seamark._base.shortening import listed
 from seamark._checkpoint_files.marks import CheckpointError
+from seamark._objects.saves import ABANDONED
 from seamarkd.cli import stored_runs
 from seamarkd.cli.options import LocalPath, PathOrBucket
 from seamarkd.cli.terminal import can_redraw
@@ -212,6 +213,8 @@ def _steps_in(location: str) -> list[SavedStep]:
 
 def _chosen(steps: list[SavedStep], location: str, step: int | None) -> SavedStep:
     steps = [saved for saved in steps if saved.directory == location] or steps
+    current = [saved for saved in steps if not os.path.basename(saved.directory).startswith(ABANDONED)]
+    steps = current or steps
     # A custom loop's final checkpoint is in a directory beside its others.
     places = (re.sub(r"/final-(\d+)$", r"/loop-\1", saved.directory) for saved in steps)
     if len(trainings := dict(zip(places, (urls.relative(saved.directory) for saved in steps), strict=True))) != 1:
