@@ -1,7 +1,9 @@
 """Finished runs that stay in a file system, of each kind of loop."""
 
 import os
+import shutil
 import subprocess
+import sys
 
 import pytest
 import torch
@@ -53,6 +55,18 @@ for step in range(9):
     if step == 7:
         sys.exit()
 """
+LOOP = """
+import os, torch
+model = torch.nn.Linear(1, 1)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+log = open("steps.csv", "w")
+for step in range(9):
+    model(torch.ones(1)).backward()
+    optimizer.step()
+    print(step, file=log, flush=True)
+    if step == 0:
+        os.system("printf x >> ../begun")
+"""
 
 
 def job(home, text, *options):
@@ -89,3 +103,23 @@ def test_each_custom_loop_has_a_final_checkpoint_or_the_terminal_says_that_it_ha
     assert "the state after the last step was not saved" in job(tmp_path, FOLDS)
     steps = {os.path.basename(saved.directory): saved.step for saved in kept_steps(tmp_path)}
     assert (steps.pop("loop-1") < 6, steps) == (True, {"final-1": 6})
+
+
+@pytest.mark.parametrize("option", ["--keep-finished", "--no-keep-finished"])
+def test_a_run_ends_only_when_the_rest_of_its_command_has_succeeded(tmp_path, option):
+    (work := tmp_path / "work").mkdir()
+    (work / "train.py").write_text(LOOP)
+    command = {"script": shutil.which("bash"), "prefix": ("env", "--chdir", str(work))}
+    command["arguments"] = ("-c", f"{sys.executable} train.py && test -e ../may-end")
+    options = ("--auto-resume", option, "--max-restarts", "0", "--")
+    with standalone(tmp_path / "first", *options, **command) as run:
+        assert run.finish(200) == 1, run.text()
+    assert [*work.glob("_seamark-*/loop-1/s*_0*")]
+    assert not [*work.glob("_seamark-*/finished.json")]
+    (tmp_path / "may-end").touch()
+    with standalone(tmp_path / "second", *options, **command) as run:
+        assert run.finish(200) == 0, run.text()
+    assert (work / "steps.csv").read_text().split() == [*map(str, range(9))]
+    assert (tmp_path / "begun").read_text() == "x"
+    left = [(each / "finished.json").exists() for each in work.glob("_seamark-*")]
+    assert left == ([True] if option == "--keep-finished" else [])

@@ -14,6 +14,7 @@ from typing import Any
 from seamark._auto.files import spelling
 from seamark._auto.files.journal import NO_OUTPUT, ancestors
 from seamark._auto.files.write_log import Sighting
+from seamark._auto.record import outside
 from seamark._auto.run.script_run import ScriptRun
 from seamark._base.user_code import has_hooks
 from seamark._worker.host import launched
@@ -57,7 +58,10 @@ def path_of_script(run: ScriptRun, given: Any, *, follows: bool = True, writes: 
     if writes and not run.trainings:
         # A spawned process learns its rank from its process group.
         run.record.rank = launched.own_rank()
-    return _path_of(run, given, follows=follows, writes=writes)
+    path = _path_of(run, given, follows=follows, writes=writes)
+    if path and writes:
+        outside.note_write(run.record, os.fsdecode(given), path)
+    return path
 
 
 def note_unwatched(run: ScriptRun, given: Any, sighting: Sighting = "opened") -> None:

@@ -17,11 +17,13 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from pathlib import Path
 
 from seamark._auto.record import finished, pieces, stored_records
-from seamark._auto.record.events import DamagedRecord, Event, RunRecord, TrainingStarted, Wrote, only, read_events
+from seamark._auto.record.events import DamagedRecord, Event, Note, RunRecord, TrainingStarted, Wrote, only, read_events
 from seamark._auto.record.fingerprint import Sources, differing
 from seamark._auto.record.names import DIRECTORY, OUTPUTS, absolute, checksum
+from seamark._auto.record.outside import with_moved
 from seamark._base.environment import FROM_SCRATCH
 from seamark._base.exceptions import RestartAbort
+from seamark._base.shell import seamark_command
 from seamark._base.shown_paths import shown_path
 from seamark._base.urls import is_url
 from seamark._migrations.run import former_directory
@@ -35,6 +37,10 @@ LOCK = "lock"
 FLOCK = struct.Struct("hhqqi4x")
 """Linux's ``struct flock``: the type, whence, the start, the length and a pid."""
 MOST_NEIGHBOURS = 50
+BEGUN_ANEW = "begun from scratch"
+"""The name of the `Note` with the value of ``FROM_SCRATCH`` in a run that the option has begun."""
+IN_POD = "container "
+"""Begins that value if a scheduler may repeat the command. The rest tells the starts of its container apart."""
 
 _locks: dict[str, int] = {}
 
@@ -74,13 +80,16 @@ def find(name: str, record: RunRecord, sources: Sources, *, discards: bool, cont
         with locking(path, record.job) as is_free:
             # To start again, users remove the trainer's output directory.
             trainings = only(TrainingStarted, found[path])
+            roots = with_moved(record.roots, found[path])
             is_gone = trainings and not any(
-                each.loop[0] or (own and is_url(each.directory)) or exists(record.absolute(each.directory))
+                each.loop[0] or (own and is_url(each.directory)) or exists(absolute(each.directory, roots))
                 for each in trainings
             )
             if is_free and is_gone and not own and not discards:
-                tell_user(f"{record.absolute(trainings[-1].directory)} is gone, so this job begins a new run")
-            if is_free and (discards or is_gone):
+                tell_user(f"{absolute(trainings[-1].directory, roots)} is gone, so this job begins a new run")
+            if is_free and is_gone:
+                _empty(path, record)
+            elif is_free and discards:
                 discard(path, record)
         if is_free or own:
             return path
@@ -145,23 +154,42 @@ def locking(path: str, job: str) -> Iterator[bool]:
 
 
 def discard(path: str, record: RunRecord) -> None:
+    """Deletes the run in a directory for ``--from-scratch``, unless a scheduler may only have repeated that option."""
+    events = _events_in(path, tolerates=True)
+    if is_repeated_start(events, os.environ.get(FROM_SCRATCH, "")):
+        tell_user(
+            f"--from-scratch has begun the run in {path} in an earlier container, so this job resumes it. To start "
+            f"again, first run: {seamark_command('checkpoints delete --unfinished', path)}"
+        )
+    else:
+        _empty(path, record)
+
+
+def is_repeated_start(events: list[Event], start: str) -> bool:
+    """Whether ``--from-scratch``, with the value ``start``, has begun this run in an earlier container of a pod."""
+    first = next((note.value for note in only(Note, events) if note.name == BEGUN_ANEW), "")
+    return bool(first != start and first.startswith(IN_POD) and start.startswith(IN_POD))
+
+
+def _empty(path: str, record: RunRecord) -> None:
     """Deletes the run record and the saved states in a directory, unless they belong to this job."""
     events = _events_in(path, tolerates=True)
     if all(event.job != record.job for event in events):
+        roots = with_moved(record.roots, events)
         if FROM_SCRATCH in os.environ and only(TrainingStarted, events):
             tell_user(f"--from-scratch deletes the earlier run in {path}, with its checkpoints")
         for training in only(TrainingStarted, events):
-            if not f"{(state := record.absolute(training.directory))}/".startswith(f"{path}/"):
-                remove(state)
+            if not f"{(state := absolute(training.directory, roots))}/".startswith(f"{path}/"):
+                remove(state, roots)
         if store_at(path):
-            remove(path)
-        _rescue_pieces(path)
+            remove(path, roots)
+        _rescue_pieces(path, roots)
         for entry in Path(path).glob("*"):
             if entry.name not in (LOCK, ".seamark-unfinished"):
                 shutil.rmtree(entry) if entry.is_dir() else entry.unlink()
 
 
-def remove(path: str) -> None:
+def remove(path: str, roots: Mapping[str, str]) -> None:
     """Removes one of Seamark's directories. It is renamed first, so that a kill leaves no state without a record."""
     if path in _locks:
         os.close(_locks.pop(path))
@@ -171,15 +199,15 @@ def remove(path: str) -> None:
             store.delete_folder(folder)
         stored_records.forget(path)
     elif os.path.basename(path).startswith(DIRECTORY):
-        _rescue_pieces(path)
+        _rescue_pieces(path, roots)
         with contextlib.suppress(OSError):
             os.rename(path, removed := f"{path}.removed-{os.getpid()}")
             path = removed
         shutil.rmtree(path, ignore_errors=True)
 
 
-def _rescue_pieces(path: str) -> None:
-    if rescued := [*map(shown_path, pieces.rescue(path))]:
+def _rescue_pieces(path: str, roots: Mapping[str, str]) -> None:
+    if rescued := [*map(shown_path, pieces.rescue(path, roots))]:
         tell_user(f"the deleted run had set these files of its script aside, and they stay: {some(rescued, ', ')}")
 
 
@@ -188,7 +216,8 @@ def delete(path: str) -> None:
     if is_in_use(path):
         raise OSError(f"a running job saves its training in {path}: end that job first")
     # Such a run was kept in its working directory. Only a state that names the run in its own record is the run's.
-    events, roots = _events_in(path, tolerates=True), {".": os.path.dirname(path)}
+    events = _events_in(path, tolerates=True)
+    roots = with_moved({".": os.path.dirname(path)}, events)
     for training in only(TrainingStarted, events):
         state = absolute(training.directory, roots)
         if (
@@ -196,8 +225,8 @@ def delete(path: str) -> None:
             and finished.is_finished(state)
             and training in _events_in(state, tolerates=True)
         ):
-            remove(state)
-    remove(path)
+            remove(state, {})
+    remove(path, {})
     if finished.exists(path):
         raise OSError(f"{path} could not be deleted: check its permissions")
 
@@ -219,12 +248,12 @@ def check_owner(states: Iterable[str]) -> None:
             Archive(store).check_owner(names)
 
 
-def remove_finished(path: str, states: list[str]) -> bool:
+def remove_finished(path: str, states: list[str], roots: Mapping[str, str]) -> bool:
     """Removes a run that has finished, unless a newer job has taken it over. Returns whether it is gone."""
     try:
         check_owner(states)
         for each in (path, *states):
-            remove(each)
+            remove(each, roots)
     except OSError as error:
         tell_of_remains(error)
         return False
@@ -279,7 +308,8 @@ def unused_states(own: str, programs: Collection[str], roots: Mapping[str, str])
     for path in itertools.islice(others, MOST_NEIGHBOURS):
         events = _events_in(path, tolerates=True)
         trainings = only(TrainingStarted, events)
-        states = {absolute(each.directory, roots) for each in trainings if each.program in programs}
+        moved = with_moved(roots, events)
+        states = {absolute(each.directory, moved) for each in trainings if each.program in programs}
         is_open = not finished.has_ended(events) and any(map(saved_at, states)) and not finished.is_finished(path)
         if is_open and not is_in_use(path):
             yield path

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import re
 import time
 import zlib
@@ -88,5 +87,7 @@ def portable(path: str, roots: Mapping[str, str]) -> str:
 
 def absolute(path: str, roots: Mapping[str, str]) -> str:
     """Undoes `portable`."""
-    name, slash, rest = path.partition(os.sep)
-    return roots.get(name, name) + slash + rest
+    for name, root in roots.items():
+        if f"{path}/".startswith(f"{name}/"):
+            return root + path.removeprefix(name)
+    return path

@@ -28,12 +28,14 @@ from seamark._auto.record.events import (
     read_events,
 )
 from seamark._auto.record.fingerprint import RunFingerprint
+from seamark._auto.record.outside import OUTSIDE, with_moved
 from seamark._base import urls
 from seamark._base.aborts import RunRefused
 from seamark._base.shell import shell_command
 from seamark._base.shortening import listed
 from seamark._base.shown_paths import shown_path
 from seamark._objects.locations import any_store
+from seamark._objects.saves import ABANDONED
 from seamark._objects.store import abort_after
 
 DEAD_END = "no position at the end of training"
@@ -166,12 +168,15 @@ def _only_candidate(location: str, own: str) -> _Candidate:
             f"--resume-from: {location} is not a directory. Name the --checkpoint-dir of the earlier run, or the "
             "directory _seamark-... that its job has printed"
         )
+    abandoned = ""
+    if os.path.basename(location).startswith(ABANDONED):
+        location, abandoned = os.path.split(location)
     if STATE.fullmatch(os.path.basename(location)):
         location = os.path.dirname(location)
     runs = [location] if RUN_DIRECTORY.fullmatch(os.path.basename(location)) else _runs_in(location, own)
     # A trainer's directory may be beside that of its run, with a copy of the record.
     found: dict[frozenset[str], _Candidate] = {}
-    for each in sorted(map(_candidate, runs), key=lambda each: len(each.events)):
+    for each in sorted((_candidate(run, abandoned) for run in runs), key=lambda each: len(each.events)):
         found[frozenset(place for _, steps in each.loops for place in steps.values())] = each
     found.pop(frozenset(), None)
     if not found and re.fullmatch(r"checkpoint[-_]\d+", os.path.basename(location)):
@@ -209,25 +214,35 @@ def dead_ends_in(events: list[Event]) -> set[tuple[str, int]]:
     }
 
 
-def _candidate(run: str) -> _Candidate:
+def _candidate(run: str, abandoned: str) -> _Candidate:
+    """Reads a run. If one of its loops has the folder ``abandoned``, the checkpoints in that are the run's last."""
     events = read_events(run)
     dead_ends = dead_ends_in(events)
     trainings = {each.number: each for each in only(TrainingStarted, events)}
-    return _Candidate(run, events, [(each, _steps_of(run, each, dead_ends)) for _, each in sorted(trainings.items())])
+    loops = []
+    for number, training in sorted(trainings.items()):
+        state = _state_of(run, training, events)
+        if abandoned and (steps := _steps_in([f"{state}/{abandoned}"], dead_ends)):
+            return _Candidate(run, events, [*loops, (training, steps)])
+        loops.append((training, _steps_in([state, f"{run}/final-{number + 1}"], dead_ends)))
+    return _Candidate(run, events, [] if abandoned else loops)
 
 
-def _steps_of(run: str, training: TrainingStarted, dead_ends: set[tuple[str, int]]) -> dict[int, str]:
-    """Returns the directory of each checkpoint from which a training loop can continue, by step."""
+def _state_of(run: str, training: TrainingStarted, events: list[Event]) -> str:
     name = os.path.basename(training.directory)
     if STATE.fullmatch(name):
-        state = f"{run}/{name}"
-    else:
-        # Without --checkpoint-dir, the run's directory is in the script's working directory.
-        roots = {".": os.path.dirname(run)}
-        state = run if name == os.path.basename(run) else names.absolute(training.directory, roots)
+        return f"{run}/{name}"
+    if name == os.path.basename(run):
+        return run
+    # Without --checkpoint-dir, the run's directory is in the script's working directory.
+    return names.absolute(training.directory, with_moved({".": os.path.dirname(run)}, events))
+
+
+def _steps_in(places: list[str], dead_ends: set[tuple[str, int]]) -> dict[int, str]:
+    """Returns the directory of each checkpoint from which a training loop can continue, by step."""
     return {
         step: path
-        for path in (state, f"{run}/final-{training.number + 1}")
+        for path in places
         for step in directory.saved_steps(path)
         if (os.path.basename(path), step) not in dead_ends
     }
@@ -239,6 +254,7 @@ def _inherited(events: list[Event], program: str) -> Iterator[Event]:
             # A path with another number or time in it is the new run's own, and must not become a link.
             yield msgspec.structs.replace(event, pattern=0, has_time=False, job=PARENT, program=program)
         elif (isinstance(event, Marked) and event.mark != "made again") or (
-            isinstance(event, Note) and (event.name in (UPDATED, "removed") or event.name.startswith("lightning "))
+            isinstance(event, Note)
+            and (event.name in (UPDATED, OUTSIDE, "removed") or event.name.startswith("lightning "))
         ):
             yield msgspec.structs.replace(event, job=PARENT, program=program)

@@ -10,12 +10,12 @@ import itertools
 import json
 import os
 import shutil
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 import msgspec
 
-from seamark._auto.record.names import DIRECTORY
+from seamark._auto.record.names import DIRECTORY, absolute
 
 IN_RUN = "aside"
 """The folder for pieces in a run's directory."""
@@ -70,14 +70,16 @@ def name_beside(path: str, ending: str) -> str:
     return free
 
 
-def rescue(run: str) -> list[str]:
+def rescue(run: str, roots: Mapping[str, str]) -> list[str]:
     """Moves the pieces out of a run's directory before that is deleted, and returns their new paths.
 
-    A file that was moved aside as a whole gets its name back if that is free. Raises an OSError if a piece stays.
+    A file that was moved aside as a whole gets its name back if that is free. ``roots`` resolve the paths; without
+    them, the job that has taken a piece does. Raises an OSError if a piece stays.
     """
     rescued = []
     for piece in described_in(Path(run, IN_RUN)):
-        original = os.path.normpath(os.path.join(piece.working or "/nowhere", _below(run, piece.path)))
+        known = {"$CHECKPOINTS": os.path.abspath(os.path.dirname(run)), ".": piece.working or "/nowhere", **roots}
+        original = os.path.normpath(absolute(piece.path, known))
         kept = os.path.join(run, IN_RUN, os.path.basename(piece.kept))
         if not os.path.lexists(kept):
             # The piece is on another file system, near its original.
@@ -90,8 +92,3 @@ def rescue(run: str) -> list[str]:
             original = name_beside(original, f".before-step-{piece.step}")
         rescued.append(shutil.move(kept, original))
     return rescued
-
-
-def _below(run: str, path: str) -> str:
-    """Resolves a recorded path that is in the checkpoint directory."""
-    return path.replace("$CHECKPOINTS", os.path.abspath(os.path.dirname(run)), 1)

@@ -31,6 +31,7 @@ class ClosingOrder(msgspec.Struct):
 
     Attributes:
         states: the directories of its training loops, in order.
+        roots: those of its record.
         is_kept: whether the finished run stays.
         step: the last step of its last training loop; None if an earlier job has trained that.
         dead_ends: the numbers of the training loops from whose final states no other run can continue.
@@ -39,6 +40,7 @@ class ClosingOrder(msgspec.Struct):
 
     run: str
     states: list[str]
+    roots: dict[str, str]
     is_kept: bool = False
     step: int | None = None
     dead_ends: list[int] = []
@@ -71,7 +73,7 @@ def close_after_success(order: ClosingOrder, memory: HostMemory | None) -> None:
 def _close(order: ClosingOrder) -> None:
     if order.is_kept and _keep(order):
         return
-    if directory.remove_finished(order.run, order.states):
+    if directory.remove_finished(order.run, order.states, order.roots):
         for state in order.states:
             report_found(state, None)
 

@@ -18,6 +18,7 @@ from seamark._auto.files.journal import ancestors
 from seamark._auto.files.outputs import Outputs
 from seamark._auto.phases import IN_LOOP, REPLAY, RERUN, RunEvent, RunPhase, ScriptPosition, stage_of_loop
 from seamark._auto.record import directory, finished, names
+from seamark._auto.record.directory import BEGUN_ANEW
 from seamark._auto.record.events import (
     PARENT,
     RESUMED,
@@ -32,6 +33,7 @@ from seamark._auto.record.events import (
 )
 from seamark._auto.record.fingerprint import ARGUMENTS, Sources
 from seamark._auto.record.input_files import InputFiles
+from seamark._auto.record.outside import with_moved
 from seamark._auto.record.parent import DEAD_END, Parent, find_parent
 from seamark._auto.record.restarts import UNPROTECTED, UnprotectedRestart
 from seamark._auto.record.stored_records import has_peers
@@ -100,6 +102,7 @@ class ScriptRun:
         inherited: maps the parent's folders and logs to this run's, once their files are copied.
         edits: compares the script and its configuration with those of earlier starts.
         inputs: the data files that this process has read.
+        on_first_training: is called when the first training loop has made `directory` final.
         began_at: when the script has started, or the command that has launched it.
     """
 
@@ -114,6 +117,7 @@ class ScriptRun:
         self.edits = Edits([], self.sources, self.outputs.journal)
         self.inputs = InputFiles()
         self.began_at = 0.0
+        self.on_first_training: Callable[[], None] = lambda: None
         self._restart = UnprotectedRestart(self.record, [])
         self.saved: list[TrainingStarted] = []
         self.trainings: list[TrainingStarted] = []
@@ -134,6 +138,8 @@ class ScriptRun:
         self._argv: Sequence[str] = ()
         self._path = ""
         """The path for the identity of the typed command."""
+        self._roots: dict[str, str] = {}
+        """The roots of all records of this process, which grow once the events show where folders have moved."""
         self._set = -1
         self._store: Any = None
         self._memory: HostMemory | None = None
@@ -171,7 +177,8 @@ class ScriptRun:
         self._path = os.environ[LOOPS_DIRECTORY]
         self.ending = Ending(is_kept=finished.is_kept(os.environ))
         roots = {"$CHECKPOINTS": os.path.dirname(self._path)} if os.environ.get(CHECKPOINT_DIR) else {}
-        self.record = RunRecord(roots | {".": os.getcwd()})
+        self._roots = roots | {".": os.getcwd()}
+        self.record = RunRecord(self._roots)
         self.inputs = InputFiles(self.record.portable, self.record.absolute)
         if command[0] != "seamark._program":
             os.environ[PARENT_PROGRAM] = launched.program_of(command)
@@ -201,13 +208,14 @@ class ScriptRun:
         self._memory = launched.job_memory() if number else None
         program = launched.program_of(self._argv)
         self.identity = os.path.basename(name)
-        self.record = record = RunRecord(self.record.roots, program, self._memory, area)
+        self.record = record = RunRecord(self._roots, program, self._memory, area)
         is_in_memory = any(not record.is_present(each) for each in only(TrainingStarted, record.read()))
         self.directory = name
         if number:
             self._find_directory(name, discards=FROM_SCRATCH in os.environ and not is_in_memory)
 
         events = record.read()
+        self._roots |= with_moved(self._roots, events)
         trainings = only(TrainingStarted, events)
         if record.places and not trainings:
             _check_no_state_in(self.directory)
@@ -257,6 +265,7 @@ class ScriptRun:
             if not launched.own_rank() and directory.is_in_use(parent.run):
                 raise RunRefused(f"--resume-from: a job is still training the run in {parent.run}: stop it first")
             self.parent, self._from_parent = parent, from_parent
+            self._roots |= with_moved(self._roots, from_parent)
         run = self.record.portable(self.directory)
         return [*self.parent.trainings(run), *(self._from_parent or ())] if self.parent else []
 
@@ -429,7 +438,11 @@ class ScriptRun:
         self.directory = directory
         if not self.trainings and (self.ending.is_kept or urls.is_url(directory)):
             self.record.add(Note(PLACE, os.path.basename(directory)), uploads=False)
+        if FROM_SCRATCH in os.environ and BEGUN_ANEW not in self.notes and not self.saved:
+            self.note(BEGUN_ANEW, os.environ[FROM_SCRATCH])
         self.trainings.append(training)
+        if len(self.trainings) == 1:
+            self.on_first_training()
 
     def cancel_at_exit(self, cancel_save: Callable[[], None]) -> None:
         """Has the background write of the latest training loop cancelled before the finished run is removed."""

@@ -22,7 +22,6 @@ from seamark._base.environment import (
     CHECKPOINT_DIR,
     COMMAND,
     DRILL,
-    FROM_SCRATCH,
     LEAVE_SLOW_HOSTS,
     REQUIRE_RESUME,
     RESTARTS_ASKED,
@@ -38,7 +37,7 @@ from seamarkd.cli.help_pages import TwoHelpPages
 from seamarkd.cli.options import config_option
 from seamarkd.cli.rank_logs import RankLogs
 from seamarkd.cli.run import help_texts
-from seamarkd.cli.run.changes import change_variables
+from seamarkd.cli.run.changes import change_variables, from_scratch_variables
 from seamarkd.cli.run.earlier_states import EarlierStates
 from seamarkd.cli.run.follower import Follower
 from seamarkd.cli.run.job_recorder import JobRecorder
@@ -222,8 +221,8 @@ def run(
         variables[AUTO_RESUME] = os.environ.get(VERIFY_SEED) or secrets.token_hex(8)
     elif from_scratch:
         raise click.UsageError("--from-scratch concerns the state of --auto-resume: add that option, or leave this out")
-    if from_scratch and os.environ.get("SLURM_RESTART_COUNT", "0") == "0":
-        variables[FROM_SCRATCH] = "1"
+    if from_scratch:
+        variables |= from_scratch_variables(os.environ, has_terminal=os.isatty(0))
     variables |= change_variables(variables, resume_from, resume_step, skip_steps, from_scratch=from_scratch)
     own_files = [home.parent, *filter(None, [log_dir])]
     variables |= output_variables(

@@ -12,6 +12,7 @@ from pathlib import Path
 from seamark._auto.record import directory, finished, names
 from seamark._auto.record.events import TrainingStarted, only, read_events
 from seamark._auto.record.fingerprint import Sources
+from seamark._auto.record.outside import with_moved
 from seamark._checkpoint_files.files import names_in, steps
 from seamark._objects.locations import any_store, store_at
 from seamark._storage.disk import snapshot_files
@@ -41,6 +42,7 @@ def states_of(run: str, roots: Mapping[str, str]) -> dict[str, int]:
     trainings = {each.number: each for each in only(TrainingStarted, events)}
     if has_folders and not trainings:
         raise UndecidedError(f"{run} has no record")
+    roots = with_moved(roots, events)
     places = [names.absolute(trainings[number].directory, roots) for number in sorted(trainings)]
     return {place: step for place in places if (step := newest_step(place)) is not None}
 

@@ -121,7 +121,7 @@ _OPTIONS = (
         "--from-scratch",
         is_flag=True,
         help="With --auto-resume: delete the state that an earlier job of this command has left, and start from step "
-        "0. The script's own files stay. A job that Slurm has requeued resumes nevertheless.",
+        "0. The script's own files stay. A job that a scheduler repeats resumes nevertheless.",
     ),
     click.option(
         "--leave-slow-hosts",
@@ -204,9 +204,9 @@ _OPTIONS = (
         "--resume-step",
         type=click.IntRange(min=1),
         metavar="N",
-        help="Go back to the checkpoint of this step, as after a loss spike, and delete the later ones. That happens "
-        "once, also if the command runs again. With --resume-from, it chooses that run's checkpoint, and deletes "
-        "nothing. seamark checkpoints list shows the steps.",
+        help="Go back to the checkpoint of this step, as after a loss spike, and move the later ones to a subfolder. "
+        "That happens once, also if the command runs again. With --resume-from, it chooses that run's checkpoint, and "
+        "moves nothing. seamark checkpoints list shows the steps.",
     ),
     click.option(
         "--skip-steps",

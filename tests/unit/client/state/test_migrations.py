@@ -149,4 +149,4 @@ def test_only_the_first_task_of_an_array_continues_the_run_that_0_4_0_named_with
         assert find("1")[1] == found
         assert find("2")[1] == ""
     finally:
-        directory.remove(str(run_of_0_4_0))
+        directory.remove(str(run_of_0_4_0), {})
