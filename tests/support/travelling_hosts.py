@@ -8,9 +8,11 @@ from msgspec.structs import replace
 
 from seamark._auto.record.events import RunRecord, Wrote
 from seamark._auto.sync import arrival, restoring, sending
+from seamark._auto.sync.choice import last_step_with_files
 from seamark._auto.sync.ledger import Ledger, Mark
 from seamark._auto.sync.of_run import knowledge_in
 from seamark._auto.sync.order import OutputOrder
+from seamark._auto.sync.whereabouts import Whereabouts
 from seamark._objects.mount import Mount
 from seamark._worker.host.host_memory import HostMemory
 from support.standalone import wait_for
@@ -31,7 +33,10 @@ class TravellingHost:
         self.record.places.append(str(run))
         self.order = OutputOrder(str(run), str(home), "record", {".": str(home)}, states=[f"{run}/loop-1"])
         self.order = replace(self.order, **{"seed": "own", "keeper": os.getpid(), "copies_all": True, **order})
-        knowledge = knowledge_in(self.record.read(), self.record)
+        self.record.job = f"job {self.order.job_checksum or self.memory.id}"
+        earlier = self.record.read()
+        knowledge = knowledge_in(earlier, self.record)
+        self.whereabouts = Whereabouts(self.record, earlier, self.order, self.order.host, None)
         self.tails = []
         self.arrival = arrival.Arrival(
             self.ledger, str(run), str(home), knowledge, self.order.included, self.tails.extend, self.order.job_checksum
@@ -81,13 +86,24 @@ class TravellingHost:
         for ending in ("pt", "done"):
             (self.run / f"loop-1/step_{step:08d}.{ending}").touch()
 
+    def drop_state(self, step):
+        for file in self.run.glob(f"loop-1/step_{step:08d}.*"):
+            file.unlink()
+
     def checkpoint(self, step, **how):
         warnings = self.sender.send(self.order, step, **how)
         self.save_state(step)
         return warnings
 
+    def arrive(self, named=()):
+        """Restores the outputs, and returns the last step from which this machine can resume; None if any."""
+        self.arrival.restore(self.order.states, named, self.whereabouts)
+        return last_step_with_files(self.ledger.restored().limit, 0)
+
     def resume(self, step, logs=None, named=()):
-        self.arrival.restore(self.order.states, named)
+        limit = self.arrive(named)
+        assert limit is None or step <= limit
+        self.arrival.lift_limit()
         self.arrival.resume((0, step), logs or {}, lambda path, size, _: os.truncate(path, size), lambda path: False)
         return self
 

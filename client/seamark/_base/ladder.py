@@ -66,6 +66,7 @@ class Facts(NamedTuple):
         differs_after_edit: whether the resume has differed, and the user has changed the script or its variables.
         accepts_difference: whether the job has ``--accept-difference``.
         avoided: the rungs from which a resume has ended in a repeated step. That may have had another cause.
+        has_files: whether all hosts have the script's files that belong to the newest state.
     """
 
     failed: Collection[Rung] = ()
@@ -78,6 +79,7 @@ class Facts(NamedTuple):
     differs_after_edit: bool = False
     accepts_difference: bool = False
     avoided: Collection[Rung] = ()
+    has_files: bool = True
 
 
 def choose_rung(facts: Facts) -> Rung:
@@ -87,7 +89,7 @@ def choose_rung(facts: Facts) -> Rung:
     if facts.differs_after_edit:
         return Rung.STOP
     is_possible = {
-        Rung.SNAPSHOT: True,
+        Rung.SNAPSHOT: facts.has_files,
         Rung.ANCHOR: facts.has_anchor,
         Rung.REPLAY: facts.can_replay and facts.seconds < LONGEST_REPLAY,
         Rung.OWN_RESUME: facts.can_resume_itself,
@@ -105,6 +107,8 @@ def choose_rung(facts: Facts) -> Rung:
 
 def why_not_snapshot(facts: Facts) -> str:
     """Returns the clause that says why a run does not resume from its newest state."""
+    if not facts.has_files:
+        return "a host lacks the files of its newest state"
     certain = [each for each in facts.obstacles if each.is_certain]
     if facts.failed and not certain:
         return "an earlier resume of this run has differed from its first pass"

@@ -58,7 +58,7 @@ class LoopRecord(ScriptSide):
         directory: where the state is saved; empty if it is kept in memory only.
         parent: the directory and step of the checkpoint from which the loop starts if it has no state of its own; an
             empty string and 0 if there is none. It is None if the record does not support ``--resume-from``.
-        step_of_files: the step of the outputs that a new host has got in place of a lost host's.
+        step_of_files: the last step for which all hosts have the script's files; None if they have those of any.
         sees_edits: whether `edits_since` can find any.
     """
 

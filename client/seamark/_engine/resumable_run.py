@@ -20,6 +20,7 @@ from seamark._base.aborts import RunRefused
 from seamark._base.environment import ADDRESS, ALONE, RESUME_STEP
 from seamark._base.exceptions import RestartAbort
 from seamark._base.job_settings import (
+    ACCEPT_DIFFERENCE,
     KEPT_SAVES,
     PLAIN_CHECKPOINTS,
     Overhead,
@@ -275,16 +276,18 @@ class ResumableRun:
         self._clock.count_restart(failures, source)
 
     def _go_back_to_files(self, state: LoopState, oldest: int, newest: int) -> Found | None:
-        """Prefers a checkpoint to the snapshot of step ``newest``, if its outputs were lost with a host."""
-        if not self._disk or not self.step_of_files or newest <= self.step_of_files:
+        """Returns an earlier checkpoint, if a host lacks the files of the state of step ``newest``."""
+        if not self._disk or self.step_of_files is None or newest <= self.step_of_files:
             return None
+        if self._disk.has_gone_back and not ACCEPT_DIFFERENCE.read():
+            raise RunRefused(
+                f"--resume-step: the stored files of step {newest} are incomplete or damaged. Choose another step, or "
+                "add --accept-difference to resume without them"
+            )
         if found := self._disk.read_earlier(state.packed, range(oldest, self.step_of_files + 1)):
             self._memory.drop_all()
             if own_rank() == 0:
-                tell_user(
-                    f"the run resumes from step {found.step} instead of {newest}, to write the files again that a "
-                    "lost host had not uploaded (--exclude-output)"
-                )
+                tell_user(f"the run resumes from step {found.step}, because a host lacks the files of step {newest}")
         return found
 
     def _open_storages(self, shards: Sequence[Shard]) -> list[Storage]:

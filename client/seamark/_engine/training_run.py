@@ -88,7 +88,13 @@ class TrainingRun(ResumableRun):
         # A framework's checkpoint that is newer takes the place of the state.
         usable = newest if newest and newest.step >= loaded_step else None
         self._descent = Descent(
-            self.training, self.snapshots, self.script, usable, is_asked_for=is_asked_for, loaded_step=loaded_step
+            self.training,
+            self.snapshots,
+            self.script,
+            usable,
+            is_asked_for=is_asked_for,
+            loaded_step=loaded_step,
+            step_of_files=self.step_of_files,
         )
         return self._descent.choose(newest, state.packed)
 
@@ -288,10 +294,6 @@ class TrainingRun(ResumableRun):
             error = self._save_now(state.for_snapshot)
         # If an earlier write to the disk had the last free slot, there is room now.
         self._secure(state)
-        if self._disk and not error:
-            # The state has gone first, because the machine may vanish at any moment.
-            with self.call.saving():
-                self._disk.send_outputs(self.step)
         self._exit_at_sigterm(self._outcome(error), self._begin_probe() if has_next_step else None)
 
     def _exit_at_sigterm(self, outcome: str, probe: SigtermProbe | None = None) -> None:
@@ -380,8 +382,6 @@ class TrainingRun(ResumableRun):
         if is_due and self._disk and not self._memory.has_room and on_all_ranks(not (accumulates or is_hidden)):
             with self._clock.paused(), self._disk.timed():
                 self.check(state)
-                with self.call.saving():
-                    self._disk.send_outputs(self.step)
                 self._save_now(state.for_snapshot)
             self._memory.wants_checkpoint = False
         self._follow_disk()

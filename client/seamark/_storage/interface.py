@@ -54,11 +54,14 @@ class OutputSender(Protocol):
 
     leads: bool
 
-    def send(self, step: int, is_cancelled: Callable[[], bool], *, hurries: bool = False) -> None:
-        """Sends the files for the checkpoint of ``step``, and reports a failure. ``hurries`` is set at SIGTERM."""
+    def send(self, step: int, is_cancelled: Callable[[], bool], *, hurries: bool = False) -> str:
+        """Sends the files for the checkpoint of ``step``, and returns the error or an empty string.
 
-    def meet(self, checkpoint: str, is_cancelled: Callable[[], bool], *, waits: bool) -> None:
-        """Reports that `send` has returned. With ``waits``, it returns when that is so on all hosts."""
+        ``hurries`` is set at SIGTERM.
+        """
+
+    def meet(self, checkpoint: str, error: str, is_cancelled: Callable[[], bool], *, waits: bool) -> str:
+        """Reports the result of `send`. With ``waits``, it waits for all hosts, and returns the error of any."""
 
 
 class Storage(Protocol):

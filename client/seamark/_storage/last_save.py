@@ -5,6 +5,8 @@ evaluating. It starts writing immediately, and checks again when stdin closes, w
 If the ranks are about to hand over a final snapshot, it waits briefly for that, so that the state is written only once.
 It does not import torch, which would take seconds.
 
+The script's files go first, and a step is reported as saved only when they are stored too.
+
 The hosts don't communicate. Each writes its share of the latest step and watches the directory for the other shares. If
 they don't appear, a host may be lost, so it writes everything it has, including its copies of other hosts' snapshots.
 """
@@ -19,15 +21,15 @@ import select
 import signal
 import sys
 import time
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor, wait
 
 from msgspec.structs import replace
 
 from seamark._base.job_settings import SAVE_TIMEOUT
 from seamark._objects.locations import store_at
 from seamark._objects.store import StoreError
+from seamark._storage import last_save_outputs as outputs
 from seamark._storage.disk.snapshot_places import InFolder, InStore
-from seamark._storage.last_save_outputs import send_outputs
 from seamark._storage.memory.description import Description, decode, is_complete
 from seamark._storage.memory.retention import Version
 from seamark._storage.save_order import ACCESS, HANDED_OVER, LOOK_EVERY, PROMISED, UPLOADER, SaveOrder
@@ -44,9 +46,20 @@ LARGEST_EARLIER = 512 << 20
 
 
 class LastSave:
-    """Writes this host's latest snapshot of one run as an emergency checkpoint when the job ends."""
+    """Writes this host's latest snapshot of one run as an emergency checkpoint when the job ends.
 
-    def __init__(self, memory: HostMemory, order: SaveOrder) -> None:
+    Args:
+        memory, job_memory: the run's part of the host's memory, and all of it. Only the script's files need the latter.
+    """
+
+    def __init__(self, memory: HostMemory, order: SaveOrder, job_memory: HostMemory | None = None) -> None:
+        self._job_memory = job_memory if outputs.has_outputs(memory) else None
+        self._upload: Future[str] | None = None
+        """The upload of the script's files for the step that is being written."""
+        self._lack = ""
+        """Why the saved step lacks those files."""
+        self._parts: list[Description] = []
+        """The written shares that have not been reported yet."""
         self._memory, self._order, self._directory = memory, order, order.directory
         self._reported, self.error = order.reported, ""
         for variables in memory.headers(ACCESS):
@@ -80,8 +93,10 @@ class LastSave:
             if is_complete(own := [found for found in slots if found.version == version]):
                 try:
                     self._place.check_owner()
+                    self._begin_upload(version.step)
                     self._write(version, is_whole=any(found.share is None for found in own))
                     self._is_saved(version, waits=False)
+                    self._report_files(version.step)
                 except OSError as error:
                     report_save(self._reported, version.step, f"can't write to {self._directory}: {error}")
                 return
@@ -121,6 +136,8 @@ class LastSave:
     def outcome(self) -> str:
         """Returns a message saying what was saved, for a job that has no coordinator to report it."""
         lost = max(self._order.finished - self._saved, 0)
+        if self._lack:
+            return f"step {self._saved} is not saved: {self._lack}"
         if self._doubt:
             return f"step {self._saved} may not be saved: {self._doubt}"
         if self._saved == self._order.on_disk and lost:
@@ -141,7 +158,8 @@ class LastSave:
             if newer:
                 raise
             return
-        if not newer and self._order.on_disk and self._slots():
+        is_whole = not outputs.is_unsent(self._memory, self._order.on_disk)
+        if not newer and self._order.on_disk and is_whole and self._slots():
             # The ranks have saved a later step themselves, perhaps while this one was written.
             earlier = self._earlier_version()
             self._place.remove_until((earlier.step if earlier else self._order.on_disk) - 1)
@@ -149,12 +167,44 @@ class LastSave:
         if ranks_have_ended and self._saved:
             copies = traces_in(self._memory, COPY) if self._has_written_copies else {}
             write_traces(self._directory, copies | traces_in(self._memory, OWN))
+        if self._upload and (ranks_have_ended or self._upload.done()):
+            self._report_files(self._step)
+        elif ranks_have_ended and self._job_memory and self._saved:
+            # The ranks may have run out of time, or have closed an archive since.
+            self._upload = outputs.begin_upload(self._job_memory, self._memory, self._saved)
+            self._upload.result()
+            if not is_whole:
+                self._report_files(self._saved)
+
+    def _begin_upload(self, step: int) -> None:
+        """Gives the script's files their head start. The rest of them is sent beside the state."""
+        self._parts = []
+        if self._job_memory:
+            self._upload = outputs.begin_upload(self._job_memory, self._memory, step)
+            wait([self._upload], outputs.head_start())
+
+    def _report_files(self, step: int) -> None:
+        """Waits for the script's files, and then makes the reports that have waited for them."""
+        if self._upload is None:
+            return
+        self._lack = outputs.without_files(self._upload.result())
+        if self._lack:
+            report_save(self._reported, step, self._lack)
+            return
+        for part in self._parts:
+            self._report_part(part)
+        # The shares of the other hosts count when these have reported their files.
+        if self._saved == step and (self._has_written_copies or not self._parts):
+            report_save(self._reported, step, self._doubt)
+        if self._saved == step:
+            self._remove_earlier()
 
     def _save_newest(self, newer: set[Version], *, ranks_have_ended: bool) -> None:
         # A host may have missed the last vote. But no other one would write a step that is not good.
         while good := [version for version in newer if version in self._order.good or self._place.has_begun(version)]:
             version = max(good)
             newer.remove(version)
+            self._begin_upload(version.step)
             self._write(version, is_whole=False)
             if self._is_saved(version, waits=ranks_have_ended) or not ranks_have_ended:
                 return
@@ -189,10 +239,15 @@ class LastSave:
 
     def _write_slot(self, area: Area, description: Description) -> None:
         self._place.write(description, memoryview(area.map(description.size or 1)))
-        if description.share is not None:
-            # Only the coordinator can count the parts on hosts with disks of their own.
-            step, attempt, ranks = description.version
-            report_save(self._reported, step, self._doubt, part=description.rank, parts=ranks, attempt=attempt)
+        if description.share is not None and self._upload:
+            self._parts.append(description)
+        elif description.share is not None:
+            self._report_part(description)
+
+    def _report_part(self, description: Description) -> None:
+        # Only the coordinator can count the parts on hosts with disks of their own.
+        step, attempt, ranks = description.version
+        report_save(self._reported, step, self._doubt, part=description.rank, parts=ranks, attempt=attempt)
 
     def _is_saved(self, version: Version, *, waits: bool) -> bool:
         size, changed_at = -1, time.monotonic()
@@ -203,10 +258,14 @@ class LastSave:
                 return False
             time.sleep(self._place.look_every)
         self._saved = version.step
-        report_save(self._reported, version.step, self._doubt)
+        if self._upload is None:
+            report_save(self._reported, version.step, self._doubt)
+            self._remove_earlier()
+        return True
+
+    def _remove_earlier(self) -> None:
         # The step from which this run began stays, because no reader has verified the new one yet.
         self._place.remove_until(self._order.on_disk - 1)
-        return True
 
 
 def save_all(memory: HostMemory, *, ranks_have_ended: bool, prints: bool = False) -> bool:
@@ -214,15 +273,15 @@ def save_all(memory: HostMemory, *, ranks_have_ended: bool, prints: bool = False
     has_no_error, saved = True, list[tuple[HostMemory, LastSave]]()
     for training in reversed(memory.groups_with(SAVE_ORDER)):
         if order := SaveOrder.read(training):
-            save = LastSave(training, order)
+            save = LastSave(training, order, memory)
             has_no_error &= save.run(ranks_have_ended=ranks_have_ended)
             if prints and order.finished:
                 print_line(save.outcome())
             saved += [(training, save)] * bool(save.saved_step and not save.error)
     if saved and ranks_have_ended:
         training, save = saved[0]
-        send_outputs(memory, training, save.saved_step)
         save.save_earlier()
+        outputs.send_rest(memory, training)
     return has_no_error
 
 
@@ -230,7 +289,7 @@ def save_alone(memory: HostMemory) -> None:
     """Saves the runs of which this host has a complete snapshot, before it gives that memory back to the script."""
     for training in memory.groups_with(SAVE_ORDER):
         if order := SaveOrder.read(training):
-            LastSave(training, order).run_alone()
+            LastSave(training, order, memory).run_alone()
 
 
 def stop_waiting_at(began: float, finished_at: float, *, are_stopping: bool) -> float:
@@ -241,7 +300,7 @@ def stop_waiting_at(began: float, finished_at: float, *, are_stopping: bool) -> 
     return min(began + LONGEST_WAIT, math.inf if are_stopping else finished_at + RANKS_STOP_WITHIN)
 
 
-def save_for_ranks(training: HostMemory) -> None:
+def save_for_ranks(training: HostMemory, memory: HostMemory | None = None) -> None:
     """Saves the ranks' final snapshot on their behalf, and runs until they exit.
 
     If they are slow to stop, an older snapshot is saved first.
@@ -253,7 +312,7 @@ def save_for_ranks(training: HostMemory) -> None:
             is_final = handed != saved and handed == max(order.good, default=(PROMISED,))[0]
             is_late = time.monotonic() > stop_waiting_at(began, order.finished_at, are_stopping=handed != PROMISED)
             if is_final or (is_late and not has_begun):
-                (save := LastSave(training, order)).run(ranks_have_ended=False)
+                (save := LastSave(training, order, memory)).run(ranks_have_ended=False)
                 saved, has_begun = handed if is_final else saved, True
                 area.write_header(b"%d %s" % (saved, save.error.encode(errors="replace")))
 
@@ -277,7 +336,7 @@ def main() -> int:
             # The job waits for a lost host, so its ranks take no further snapshot.
             save_all(memory, ranks_have_ended=True)
         elif (order := SaveOrder.read(latest)) and (store_at(order.directory) or latest.headers(HANDED_OVER)):
-            save_for_ranks(latest)
+            save_for_ranks(latest, memory)
         else:
             save_all(memory, ranks_have_ended=False)
     sys.stdin.buffer.read()

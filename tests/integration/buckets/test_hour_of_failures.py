@@ -29,8 +29,9 @@ import torch
 from torch.utils._pytree import tree_map_only
 
 from recipes.trees import tree_of
-from seamark._auto.sync.lists import Shelf, list_for
-from seamark._auto.sync.sending import newest_moment
+from seamark._auto.sync.choice import lists_to_try
+from seamark._auto.sync.lists import Shelf
+from seamark._auto.sync.saved_states import complete_moments
 from seamark._objects.chunks import DamagedObject
 from seamark._storage.catalog import trainings_in
 from support.checkout import PROGRAMS
@@ -87,8 +88,7 @@ def has_stored_outputs(bucket, host):
     with contextlib.suppress(DamagedObject, FileNotFoundError):
         (training,) = trainings_in(bucket)
         shelf = Shelf(os.path.dirname(training), host)
-        name = list_for(shelf.names(), newest_moment([training]))
-        return name and not shelf.read(name).missing
+        return bool(lists_to_try(shelf.names(), complete_moments([training])))
     return False
 
 

@@ -109,11 +109,11 @@ class RecordedTraining(TrainerRecord):
             was_there = was_there or (directory.exists(state) and urls.real(state) != of_run)
         parents = [(each.directory, each.step) for each in script.parent.loops] if script.parent else []
         parent = next(iter(parents[number:]), ("", 0))
-        files = script.travel.step_of_files(number) if script.travel and number >= len(script.saved) - 1 else None
+        files = script.travel.step_of_files(number) if script.travel else None
         told = gather((record.host, of_run, state, was_there, parent, files))
         _, of_run, self.directory, self.was_there, self.parent, _ = told[0]
         hosts = [host for host, *_ in told]
-        self.step_of_files = min((step for *_, step in told if step), default=None)
+        self.step_of_files = min((step for *_, step in told if step is not None), default=None)
         event = TrainingStarted(number, loop, "", output, script.identity, script.seed, script.command)
         event.fingerprint = self._saved.fingerprint if self._saved else None
         self._join(record, hosts, event, name)
@@ -229,6 +229,11 @@ class RecordedTraining(TrainerRecord):
         self.refuse()
         self._script.leave_to_script()
 
+    def accept_files(self) -> None:
+        """Notes that the run trains on with the files that this host has, so that they fit all further states."""
+        if self._script.travel and self.is_last_saved:
+            self._script.travel.lift_limit()
+
     def refuse(self) -> None:
         """Takes back what the setup code has done to the run's files, because the job ends before its first step."""
         self._script.outputs.undo()
@@ -320,8 +325,6 @@ class RecordedTraining(TrainerRecord):
             script.repeat_steps(saved or {})
             self._begin_provisional_steps(saved)
             return
-        if script.travel and (self._is_of_parent or (saved is None and not number)):
-            script.travel.start_over()
         if saved is None:
             script.start_over()
         else:

@@ -14,10 +14,13 @@ survey         gathers the evidence for a selection, and names the files that st
 sending        uploads what has changed, and publishes a list
 courier        the process that does so during training
 dispatch       has the courier send the outputs before a checkpoint is written
+saved_states   which steps have a state
+whereabouts    whether a host's disk is the one that has computed the newest state
+choice         which list a resume takes
 comparing      which version of a stored output a file is
 unpacking      writes listed outputs below one directory, and nowhere else
 restoring      restores one list file by file, and keeps both versions where it is unsure
-arrival        restores the outputs before the script runs, and names those that are missing
+arrival        restores the outputs of one checkpoint before the script runs
 from_parent    restores the outputs of the run from which this one starts
 cache_entries  which files of Inductor's and Triton's caches travel
 compile_cache  stores and restores those files, for ``--keep-compile-cache``

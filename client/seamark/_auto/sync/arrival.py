@@ -1,4 +1,4 @@
-"""Restores a run's outputs on a host before the script needs them, and names those that the host lacks.
+"""Restores the outputs of one checkpoint on a host before the script needs them, and notes which one that is.
 
 A host restores the lists of the host that had its index. If the job has fewer hosts than before, they share the rest.
 """
@@ -6,17 +6,20 @@ A host restores the lists of the host that had its index. If the job has fewer h
 from __future__ import annotations
 
 import contextlib
+import copy
+import functools
 import os
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 
 from seamark._auto.files.appends import without_ranges_of
 from seamark._auto.record.names import is_below
-from seamark._auto.sync import disks, lists
+from seamark._auto.sync import choice, disks, lists, saved_states
 from seamark._auto.sync.ledger import Holdings, Ledger, Restored
 from seamark._auto.sync.lists import ListName, Moment, OutputEntry, OutputList, Shelf
 from seamark._auto.sync.places import is_forbidden, may_hold_outputs
 from seamark._auto.sync.restoring import FileKnowledge, Restorer
-from seamark._auto.sync.sending import newest_moment
+from seamark._auto.sync.whereabouts import Whereabouts
+from seamark._base.job_settings import ACCEPT_DIFFERENCE
 from seamark._base.shown_paths import shown_path
 from seamark._checkpoint_files.saving import writing
 from seamark._objects.chunks import DamagedObject
@@ -70,12 +73,13 @@ class Arrival:
         self._included = included
         self._adopt_tails = adopt_tails
         self._job = job
+        self._named: list[str] = []
         self._restored = Restored()
         self._held = Holdings(directory)
 
     # --- restoring -----------------------------------------------------------------------------------------
 
-    def restore(self, states: Sequence[str], named: Collection[str]) -> None:
+    def restore(self, states: Sequence[str], named: Collection[str], whereabouts: Whereabouts) -> None:
         """Restores the outputs, unless another process of this host has. Raises an OSError if a store or a disk fails.
 
         Args:
@@ -87,17 +91,36 @@ class Arrival:
             self._restored = self._ledger.restored()
             if (before := self._restored.place) == place:
                 return
-            self._restored, self._held = Restored(place), self._ledger.holdings(self._directory)
-            moment = newest_moment(states)
-            chosen = lists.lists_for(self._directory, moment) if moment else {host: None}
-            named = [path for path in named if may_hold_outputs(path, self._working)]
+            self._restored = Restored(place, limit=self._restored.limit)
+            self._held = self._ledger.holdings(self._directory)
+            self._named = [path for path in named if may_hold_outputs(path, self._working)]
+            has_stayed = bool(before) or whereabouts.has_stayed(states)
+            if not has_stayed:
+                whereabouts.note_move()
+            names = {shelf.host: shelf.names() for shelf in lists.shelves_of(self._directory)}
+            # Hosts with disks of their own see only their own parts of a state.
+            sees_all = hosts == 1 or len(names) > 1
+            saved = (saved_states.complete_moments if sees_all else saved_states.begun_moments)(states)
+            wanted = saved_states.wanted_moment(states)
+            newest = wanted or max(saved, default=choice.START)
+            chosen = choice.lists_of_hosts(names, max(saved, default=choice.START)) or {host: None}
             for other in chosen:
                 # The job may have lost or gained hosts since this one has begun.
-                if other % hosts == host and not (before and other % before[1] == before[0]):
-                    self._restore_shelf(Shelf(self._directory, other), moment, named)
-            is_whole = not (before or self._restored.missing or self._held.unsent)
-            if self._restored.moments == [moment] and is_whole:
-                self._held.sent = moment
+                if other % hosts != host or (before and other % before[1] == before[0]):
+                    continue
+                own = names.get(other, [])
+                # No host would restore the other shelves of an earlier job with more hosts.
+                fitting = [name for name in own if name.hosts <= len(chosen)]
+                self._restore_host(
+                    Shelf(self._directory, other),
+                    own,
+                    choice.lists_to_try(fitting, saved, wanted),
+                    newest,
+                    has_stayed=has_stayed and other == host,
+                    has_written=other == host and bool(whereabouts.files()),
+                )
+            if before or self._held.unsent or self._held.sent != self._restored.limit or len(chosen) > hosts:
+                self._held.sent = None
             self._keep()
 
     def begin_without_outputs(self) -> None:
@@ -107,12 +130,14 @@ class Arrival:
                 with self._ledger.locked():
                     self._ledger.keep(Restored(own_place(os.environ)))
 
-    def forget_losses(self) -> None:
-        """Notes that the run starts again, so that no later resume misses the outputs of a lost machine."""
-        with contextlib.suppress(OSError), self._ledger.locked():
-            self._restored = self._ledger.restored()
-            self._restored.moments.clear()
-            self._ledger.keep(self._restored)
+    def lift_limit(self) -> None:
+        """Notes that the run trains on with the files that this host has, so that they fit all further states."""
+        with contextlib.suppress(OSError):
+            if self._ledger.restored().limit is not None:
+                with self._ledger.locked():
+                    self._restored = self._ledger.restored()
+                    self._restored.limit = None
+                    self._ledger.keep(self._restored)
 
     def before_write(self, path: str) -> None:
         """Restores the directory ``path``, or the one that holds it, if that has waited for the script to name it."""
@@ -133,52 +158,89 @@ class Arrival:
             return is_below(path, self._real(root))
         return root in (path, os.path.dirname(path))
 
-    def _restore_shelf(self, shelf: Shelf, moment: Moment | None, named: Collection[str]) -> None:
-        names = shelf.names() if moment else []
-        name, outputs = self._read(shelf, names, moment)
-        if name is None:
-            self._restored.moments.append(None)
-            return
+    def _restore_host(
+        self,
+        shelf: Shelf,
+        names: list[ListName],
+        to_try: list[ListName],
+        newest: Moment,
+        *,
+        has_stayed: bool,
+        has_written: bool,
+    ) -> None:
+        """Restores the first list of ``to_try`` that is complete and intact, and lowers the limit to it.
+
+        Args:
+            names: all lists of the shelf.
+            newest: the moment from which the run would like to resume.
+            has_stayed, has_written: whether this disk has computed that state, and whether the host has any outputs.
+        """
+        read = functools.cache(functools.partial(_read, shelf))
         # A job may have written a later list, and no checkpoint for it.
-        newest = outputs if name == max(names) else self._read(shelf, names, None)[1]
-        restorer = self._restorer(shelf, outputs, newest, is_outdated=name.moment != moment)
-        at_home = [root for root in outputs.roots if self._is_at_home(newest, root)]
+        last = next(filter(None, map(read, sorted(names, reverse=True))), OutputList())
+        has_stayed = has_stayed or (bool(last.roots) and all(self._is_at_home(last, root) for root in last.roots))
+        has_files = has_written or any(entry.kind != "directory" for entry in last.entries.values())
+        is_limited = not has_stayed and has_files
+        for name in to_try:
+            outputs = read(name)
+            if outputs is None:
+                tell_user(f"{shelf.store.location}/{name} is not a valid list of outputs, and is not used")
+            if outputs is None or outputs.missing or (has_stayed and name.moment < newest):
+                continue
+            if self._restore_whole(shelf, outputs, last, has_stayed=has_stayed):
+                self._held.sent = name.moment
+                self._limit_to(name.moment if is_limited else None)
+                return
+            # A disk that lacks a file is no better than a new one.
+            has_stayed = False
+            is_limited = True
+        self._limit_to(choice.START if is_limited else None)
+        if not is_limited or ACCEPT_DIFFERENCE.read():
+            latest = choice.latest_until((name for name in names if read(name)), newest)
+            outputs = (latest and read(latest)) or OutputList()
+            self._restore_list(shelf, outputs, last, is_at_home=has_stayed)
+            self._held.unsent += [path for path in outputs.missing if os.path.lexists(self._real(path))]
+
+    def _limit_to(self, moment: Moment | None) -> None:
+        self._restored.limit = min(filter(None, (self._restored.limit, moment)), default=None)
+
+    def _restore_whole(self, shelf: Shelf, outputs: OutputList, last: OutputList, *, has_stayed: bool) -> bool:
+        """Restores a list and returns True, or takes that back if one of its files is damaged."""
+        before = copy.deepcopy((self._held, self._restored))
+        restorer = self._restore_list(shelf, outputs, last, is_at_home=False)
+        lost = [path for path in restorer.damaged if not (has_stayed and os.path.lexists(self._real(path)))]
+        if lost:
+            restorer.take_back()
+            self._held, self._restored = before
+            shown = some([shown_path(self._real(path)) for path in lost], ", ")
+            tell_user(f"the stored copies of these files are damaged: {shown}")
+        for path in restorer.damaged:
+            self._held.absent.pop(path, None)
+            self._held.damaged.update(outputs.entries[path].chunks)
+        return not lost
+
+    def _restore_list(self, shelf: Shelf, outputs: OutputList, last: OutputList, *, is_at_home: bool) -> Restorer:
+        restorer = self._restorer(shelf, outputs, last)
+        at_home = [root for root in outputs.roots if is_at_home or self._is_at_home(last, root)]
         for root, inside in self._by_root(outputs).items():
-            is_at_home = any(is_below(root, each) for each in at_home)
-            if not is_at_home:
+            is_root_at_home = any(is_below(root, each) for each in at_home)
+            if not is_root_at_home:
                 self._restored.roots.append(self._real(root))
-            self._restore_root(restorer, root, inside, named, is_at_home=is_at_home)
-        restorer.remove_outdated({path: each for path, each in outputs.removed.items() if self._may_remove(path, each)})
+            self._restore_root(restorer, root, inside, is_at_home=is_root_at_home)
+        if not restorer.damaged:
+            removed = {path: each for path, each in outputs.removed.items() if self._may_remove(path, each)}
+            restorer.remove_outdated(removed)
         # The bytes of a file that this machine had before are not the run's.
-        self._adopt_tails(without_ranges_of(self._restored.not_continued, newest.tails))
-        if not at_home or len(at_home) < len(outputs.roots):
-            self._restored.moments.append(name.moment)
-        for path in outputs.missing:
-            (self._held.unsent if restorer.is_as_left(path) else self._restored.missing).append(path)
-        self._restored.left_out += [path for path in outputs.left_out if not os.path.lexists(self._real(path))]
+        self._adopt_tails(without_ranges_of(self._restored.not_continued, last.tails))
+        self._restored.left_out += outputs.left_out
+        return restorer
 
     def _may_remove(self, path: str, entry: OutputEntry) -> bool:
         is_in_root = any(path.startswith(f"{root}/") for root in self._held.roots)
         return is_in_root and _is_plain(path) and is_allowed(path, entry)
 
-    def _read(self, shelf: Shelf, names: list[ListName], moment: Moment | None) -> tuple[ListName | None, OutputList]:
-        """Returns the list for ``moment``, or an earlier one if that is damaged."""
-        names = list(names)
-        while name := lists.list_for(names, moment):
-            try:
-                return name, shelf.read(name)
-            except DamagedObject as error:
-                names.remove(name)
-                if moment:
-                    self._restored.has_damaged_list = True
-                    tell_user(f"{error}. It is not used, and the contents that it may name stay stored")
-        return None, OutputList()
-
-    def _restorer(
-        self, shelf: Shelf, outputs: OutputList, newest: OutputList | None = None, *, is_outdated: bool = False
-    ) -> Restorer:
-        results = self._held, self._restored
-        return Restorer(shelf, self._working, self._knowledge, *results, outputs, newest or outputs, is_outdated)
+    def _restorer(self, shelf: Shelf, outputs: OutputList, last: OutputList | None = None) -> Restorer:
+        return Restorer(shelf, self._working, self._knowledge, self._held, self._restored, outputs, last or outputs)
 
     def _is_at_home(self, outputs: OutputList, root: str) -> bool:
         """Whether this very job has written the list, and its directory has stayed while the host was replaced."""
@@ -204,7 +266,7 @@ class Arrival:
             else:
                 root = next((each for each in outside if path.startswith(f"{each}/")), "")
             if not root:
-                self._restored.missing.append(path)
+                self._restored.left_out.append(path)
             elif root != path:
                 groups.setdefault(root, {})[path] = entry
         return groups
@@ -214,7 +276,6 @@ class Arrival:
         restorer: Restorer,
         root: str,
         inside: Mapping[str, OutputEntry],
-        named: Collection[str],
         *,
         is_at_home: bool,
     ) -> None:
@@ -227,16 +288,17 @@ class Arrival:
             else:
                 # A later job may be allowed to restore it.
                 self._held.absent[path] = entry
-                self._restored.missing.append(path)
+                self._restored.left_out.append(path)
         if is_fit:
             self._held.roots.append(root)
         elif inside:
             self._held.absent_roots.append(root)
         wanted = restorer.compare(root, allowed, is_at_home=is_at_home)
-        is_named = not is_fit or self._is_included(root) or any(is_below(place, each) for each in named)
+        is_named = not is_fit or self._is_included(root) or any(is_below(place, each) for each in self._named)
         if is_named or is_below(os.path.realpath(place), self._working):
             restorer.write(root, wanted)
         elif wanted:
+            restorer.verify(wanted)
             self._held.absent |= {path: entry for path, (entry, _) in wanted.items()}
             self._held.absent_roots.append(root)
             self._restored.waiting[root] = restorer.host
@@ -265,7 +327,7 @@ class Arrival:
         cut: Callable[[str, int, int], object],
         may_be_open: Callable[[str], bool],
     ) -> list[str]:
-        """Takes restored logs back to the state at ``moment``, and names the outputs that don't fit that state.
+        """Takes restored logs back to the state at ``moment``, and names the outputs that this host has not got.
 
         Args:
             logs: the sizes of this rank's logs at that moment, by their paths.
@@ -273,9 +335,9 @@ class Arrival:
             may_be_open: whether a copy of a file that was open does no harm, or is named elsewhere.
 
         Returns:
-            The logs of which the user has been told that they may lack lines.
+            The logs whose stored versions were put beside those of this host.
         """
-        if not (restored := self._ledger.restored()).roots and not restored.moments:
+        if not (restored := self._ledger.restored()).roots:
             return []
         if restored.resumed_at is None:
             with contextlib.suppress(OSError), self._ledger.locked():
@@ -283,39 +345,24 @@ class Arrival:
                 self._ledger.keep(restored)
         if restored.resumed_at != moment:
             return []
-        sizes, short = {self._real(path): size for path, size in restored.sizes.items()}, []
+        sizes = {self._real(path): size for path, size in restored.sizes.items()}
         for path, size in logs.items():
             with contextlib.suppress(OSError):
                 if sizes.get(path, 0) > size:
                     cut(path, size, sizes[path])
-            has_size = sizes.get(path, os.path.getsize(path) if os.path.isfile(path) else 0)
-            if has_size < size and any(is_below(path, root) for root in restored.roots):
-                short.append(path)
         torn = [path for path in map(self._real, restored.open) if path not in logs and not may_be_open(path)]
-        not_continued = set(map(self._real, restored.not_continued))
-        for warning in self._warnings(restored, moment, [path for path in short if path not in not_continued], torn):
+        for warning in self._warnings(restored, torn):
             tell_user(warning)
-        return [*short, *not_continued]
+        return [*map(self._real, restored.not_continued)]
 
-    def _warnings(self, restored: Restored, moment: Moment, short: list[str], torn: list[str]) -> Iterator[str]:
+    def _warnings(self, restored: Restored, torn: list[str]) -> Iterator[str]:
         def listed(paths: Iterable[str]) -> str:
             return some(sorted({shown_path(self._real(path)) for path in paths}), ", ")
 
-        resumes, download = f"the run resumes from step {moment[1]}", "seamark checkpoints download gets the run's own"
-        if None in restored.moments:
-            why = "their list is damaged" if restored.has_damaged_list else "none was uploaded"
-            yield f"{resumes} without any file that its script has written on a lost machine: {why}"
-        elif (oldest := min(filter(None, restored.moments), default=moment)) < moment:
-            loop = " of an earlier training loop" * (oldest[0] != moment[0])
-            yield (
-                f"{resumes}, but its files are those of step {oldest[1]}{loop}: what the script has written or removed "
-                "in between was not uploaded"
-            )
+        download = "seamark checkpoints download gets the run's own"
         # The setup code may have written them again.
         if left_out := [path for path in restored.left_out if not os.path.lexists(self._real(path))]:
             yield f"these files of the run were left out, and are not restored: {listed(left_out)}"
-        if lost := set(map(self._real, (*restored.missing, *short))) - set(map(self._real, restored.left_out)):
-            yield f"{resumes}, but these outputs were not stored in time, or can't be restored: {listed(lost)}"
         if torn:
             yield f"these outputs were being written when they were uploaded, and may be incomplete: {listed(torn)}"
         if restored.in_the_way:
@@ -326,6 +373,14 @@ class Arrival:
                 f"the run's files in {listed(restored.waiting)} are not restored until the script writes there. If it "
                 "reads them first, name that directory with --include-output"
             )
+
+
+def _read(shelf: Shelf, name: ListName) -> OutputList | None:
+    """Returns a list, or None if it is damaged."""
+    try:
+        return shelf.read(name)
+    except DamagedObject:
+        return None
 
 
 def _is_plain(path: str) -> bool:

@@ -2,7 +2,8 @@
 
 The *courier* is a process beside the host's first rank, so that looking at many files takes no time from that rank's
 interpreter. It reads an order and a step from each line of its stdin, which is a socket, and answers with a line that
-has what to tell the user. It has the low priority of the thread that writes the checkpoints, which starts it.
+has the error, if any, and what to tell the user. It has the low priority of the thread that writes the checkpoints,
+which starts it.
 """
 
 from __future__ import annotations
@@ -26,23 +27,33 @@ from seamark._worker.host.host_memory import HostMemory, host_memory
 
 MEMORY_IN_COURIER = 3
 """The descriptor under which the courier gets the job's host memory."""
-NOT_SAVED = "the outputs are not saved with the checkpoint, so a new machine would get earlier ones"
 
 
-def send_last(memory: HostMemory, order: bytes, step: int) -> None:
-    """Sends the outputs for an emergency checkpoint. ``_storage.last_save_outputs`` looks this function up by name."""
-    os.environ.update((decoded := lists.decoded(order, OutputOrder)).environ)
-    for warning in _send(Sender(memory), decoded, step, hurries=True):
+def send_last(memory: HostMemory, order: bytes, step: int) -> str:
+    """Sends the outputs for an emergency checkpoint, and returns the error or an empty string.
+
+    ``_storage.last_save_outputs`` looks this function up by name, and `send_rest` too.
+    """
+    decoded = lists.decoded(order, OutputOrder)
+    os.environ.update(decoded.environ)
+    error, warnings = send(Sender(memory), decoded, step, hurries=True)
+    for warning in warnings:
         tell_user(warning)
-    for warning in _send_compile_cache(memory, decoded):
+    return error
+
+
+def send_rest(memory: HostMemory, order: bytes) -> None:
+    """Sends what an emergency checkpoint can do without."""
+    for warning in _send_compile_cache(memory, lists.decoded(order, OutputOrder)):
         tell_user(warning)
 
 
-def _send(sender: Sender, order: OutputOrder, step: int, *, hurries: bool) -> list[str]:
+def send(sender: Sender, order: OutputOrder, step: int, *, hurries: bool) -> tuple[str, list[str]]:
+    """Sends the outputs for the checkpoint of ``step``. Returns the error or an empty string, and warnings."""
     try:
-        return sender.send(order, step, hurries=hurries) if order.sends_outputs else []
+        return "", sender.send(order, step, hurries=hurries) if order.sends_outputs else []
     except OSError as error:
-        return [f"{NOT_SAVED}: {error}"]
+        return str(error), []
 
 
 def _send_compile_cache(memory: HostMemory, order: OutputOrder) -> list[str]:
@@ -77,8 +88,11 @@ def main() -> None:
     while True:
         fields, step, hurries = json.loads(requests.get())
         order = msgspec.convert(fields, OutputOrder)
-        warnings = _send(sender, order, step, hurries=hurries) + _send_compile_cache(memory, order)
-        os.write(0, json.dumps(warnings).encode() + b"\n")
+        error, warnings = send(sender, order, step, hurries=hurries)
+        # The emergency checkpoint writer sends the cache after the state.
+        if not hurries:
+            warnings += _send_compile_cache(memory, order)
+        os.write(0, json.dumps([error, warnings]).encode() + b"\n")
 
 
 if __name__ == "__main__":

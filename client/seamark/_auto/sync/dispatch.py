@@ -8,6 +8,7 @@ import os
 import signal
 import socket
 import sys
+import threading
 import time
 from collections.abc import Callable
 
@@ -15,6 +16,7 @@ import msgspec
 
 from seamark._auto.sync import courier, disks, lists
 from seamark._auto.sync.of_run import Travel
+from seamark._auto.sync.sending import Sender
 from seamark._base.environment import MEMORY_FD, VERIFY_RUN, WORKER
 from seamark._base.shown_paths import shown_path
 from seamark._engine.training_run import TrainingRun
@@ -23,6 +25,10 @@ from seamark._torch.group import default_store, gather, own_rank, world_size
 from seamark._worker.connection.notices import some, tell_user
 
 LOOK_EVERY = 0.05
+FAILED = 1 << 20
+"""What a host adds to the count of a meeting if its outputs are not stored."""
+CANCELLED = "their upload was cancelled"
+ERROR = "seamark/outputs/error"
 
 _couriers: list[tuple[int, socket.socket]] = []
 """The process id of this process's courier and the connection to it, if it has one."""
@@ -41,7 +47,7 @@ def dispatch_outputs(travel: Travel, run: TrainingRun, host: str, directories: l
         Whether the outputs travel.
     """
     own = {path: _shared_identity(path) for path in directories}
-    is_new = bool(run.step_of_files) or run.call.state_source == "other host"
+    is_new = run.step_of_files is not None or run.call.state_source == "other host"
     order, answers = travel.order, gather((host, list(own.values()), is_new, travel.order.sends_compile_cache))
     told = [(other, identities) for other, identities, *_ in answers]
     hosts = list(dict.fromkeys(other for other, _ in told))
@@ -58,7 +64,7 @@ def dispatch_outputs(travel: Travel, run: TrainingRun, host: str, directories: l
     # A restart only passes through the loops before the last one, whose outputs must stay the stored ones.
     if run.may_go_back:
         # The end of a host may have cut the last upload short, and no stored list knows its successor's disk.
-        soon = travel.is_on and any(is_new for _, _, is_new, _ in answers)
+        soon = travel.is_on and len(hosts) > 1 and any(is_new for _, _, is_new, _ in answers)
         run.send_outputs_with(sender, courier.__name__, lists.encoded(order), soon=soon)
     if travel.is_on and own_rank() == 0 and not travel.description:
         places = some([os.path.join(shown_path(path), "") for path in directories], ", ") or "its directories"
@@ -82,10 +88,12 @@ class Dispatch:
         self._travel, self.leads, self._last_key = travel, leads, ""
         self._store = default_store() if world_size() > 1 else None
 
-    def send(self, step: int, is_cancelled: Callable[[], bool], *, hurries: bool = False) -> None:
-        """Returns when this host's outputs are stored, or the user has been told why they are not."""
-        if not self.leads or self._travel.has_ended:
-            return
+    def send(self, step: int, is_cancelled: Callable[[], bool], *, hurries: bool = False) -> str:
+        """Returns an empty string when this host's outputs are stored, or else why they are not."""
+        if not self.leads:
+            return ""
+        if self._travel.has_ended:
+            return self._send_at_end(step)
         self._travel.note_environment()
         try:
             connection = _couriers[0][1] if _couriers else _start_courier(self._travel)
@@ -93,30 +101,48 @@ class Dispatch:
             while not has_input(connection, LOOK_EVERY):
                 if is_cancelled():
                     _stop_courier()
-                    return
+                    return CANCELLED
             with connection.makefile("rb") as answers:
-                warnings = json.loads(answers.readline())
+                error, warnings = json.loads(answers.readline())
         except (OSError, ValueError):
             _stop_courier()
-            warnings = [f"{courier.NOT_SAVED}: the process that sends them has failed. The rank's log may say why"]
+            return "the process that sends them has failed. The rank's log may say why"
         for warning in warnings:
             tell_user(warning)
+        return str(error)
 
-    def meet(self, checkpoint: str, is_cancelled: Callable[[], bool], *, waits: bool) -> None:
-        """Reports that this rank's `send` has returned. With ``waits``, it returns when that of each host has."""
+    def _send_at_end(self, step: int) -> str:
+        """Sends the outputs for the final checkpoint. The job's last upload repeats the warnings."""
+        if threading.current_thread() is not threading.main_thread():
+            return CANCELLED
+        self._travel.note_environment()
+        error, _ = courier.send(Sender(self._travel.ledger.memory), self._travel.order, step, hurries=False)
+        return error
+
+    def meet(self, checkpoint: str, error: str, is_cancelled: Callable[[], bool], *, waits: bool) -> str:
+        """Reports the result of this rank's `send`. With ``waits``, it returns when that of each host is known.
+
+        Returns the error of any host, or an empty string.
+        """
         # The script may have destroyed its process group.
         with contextlib.suppress(RuntimeError):
             if self._store is None:
-                return
-            count = self._store.add(key := f"seamark/outputs/{checkpoint}", int(self.leads))
+                return error
+            if error:
+                self._store.set(ERROR, error.encode(errors="replace").decode())
+            key = f"seamark/outputs/{checkpoint}"
+            count = self._store.add(key, self.leads + FAILED * bool(error))
             # A blocking wait would hold the store's connection, which the training loop needs too.
-            while waits and count < self._travel.order.hosts and not is_cancelled():
+            while waits and count % FAILED < self._travel.order.hosts and not is_cancelled():
                 time.sleep(LOOK_EVERY)
                 count = self._store.add(key, 0)
+            if count >= FAILED:
+                error = error or self._store.get(ERROR).decode()
             if own_rank() == 0:
                 done, self._last_key = self._last_key, key
                 if done:
                     self._store.delete_key(done)
+        return error
 
 
 def _start_courier(travel: Travel) -> socket.socket:

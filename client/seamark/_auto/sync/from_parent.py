@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 
-from seamark._auto.sync import lists
+from seamark._auto.sync import saved_states
 from seamark._auto.sync.arrival import is_allowed, own_place
 from seamark._auto.sync.lists import Shelf
 from seamark._auto.sync.unpacking import Unpacker
@@ -22,7 +22,7 @@ def restore_outputs_of(parent: str, working: str) -> list[str]:
     """
     (host, hosts), written, missing = own_place(os.environ), list[str](), list[str]()
     with writing():
-        for other, name in lists.lists_for(parent, None).items():
+        for other, name in saved_states.last_lists(parent).items():
             if name is None or other % hosts != host:
                 continue
             try:

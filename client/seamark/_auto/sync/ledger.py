@@ -32,6 +32,7 @@ class Holdings(msgspec.Struct):
         secrets: the files in which a secret was found.
         unsure: the files whose times can't show a write that came right after they were read.
         told, notes: the patterns of the files that were named as staying behind, and the number of such notes.
+        damaged: the stored chunks that a restore could not use, and that have to be sent again.
         sent: the moment of the last complete list.
     """
 
@@ -49,6 +50,7 @@ class Holdings(msgspec.Struct):
     sightings: Sightings = msgspec.field(default_factory=Sightings)
     told: set[int] = set()
     notes: int = 0
+    damaged: set[str] = set()
     sent: Moment | None = None
 
 
@@ -57,28 +59,25 @@ class Restored(msgspec.Struct):
 
     Attributes:
         place: the host's index and the number of hosts for which they were restored.
-        moments: the moment of each restored list; None for a host that had none.
+        limit: the last moment whose files this host has, until the run has trained on from there; None if it has all.
         roots: the directories whose files were compared with a list.
         waiting: the directories that the script has not named yet, each with the host whose list has it.
         sizes: the size of each restored file.
-        missing, open, left_out: the files that were not stored, were being written, and were not meant to travel.
+        open, left_out: the files that were being written, and those that were not meant to travel or to be restored.
         in_the_way: the outputs whose names other files have.
         not_continued: the outputs whose stored versions were put beside those of this host.
-        has_damaged_list: whether a list could not be read.
         resumed_at: the moment of the first state that was restored afterwards.
     """
 
     place: tuple[int, int] | None = None
-    moments: list[Moment | None] = []
+    limit: Moment | None = None
     roots: list[str] = []
     waiting: dict[str, int] = {}
     sizes: dict[str, int] = {}
-    missing: list[str] = []
     open: list[str] = []
     left_out: list[str] = []
     in_the_way: list[str] = []
     not_continued: list[str] = []
-    has_damaged_list: bool = False
     resumed_at: Moment | None = None
 
 

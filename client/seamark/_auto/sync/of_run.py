@@ -20,13 +20,14 @@ from seamark._auto.files.writers.open_files import open_for_writing
 from seamark._auto.files.writers.writings import Writings
 from seamark._auto.record.events import Event, RunRecord, Writing, Wrote, only
 from seamark._auto.record.names import checksum
-from seamark._auto.sync import compile_cache, secret_files
-from seamark._auto.sync.arrival import Arrival
+from seamark._auto.sync import choice, compile_cache, secret_files
+from seamark._auto.sync.arrival import Arrival, own_place
 from seamark._auto.sync.ledger import Ledger, Mark
 from seamark._auto.sync.lists import Moment
 from seamark._auto.sync.order import OutputOrder
 from seamark._auto.sync.restoring import FileKnowledge
 from seamark._auto.sync.sending import Sender
+from seamark._auto.sync.whereabouts import Whereabouts
 from seamark._base.environment import AUTO_RESUME, JOB_FILES, LOOPS_DIRECTORY
 from seamark._base.job_settings import COPY_OUTPUTS, EXCLUDE_OUTPUTS, INCLUDE_OUTPUTS
 from seamark._base.urls import is_url
@@ -89,7 +90,7 @@ class Travel:
 
     @property
     def has_arrived(self) -> bool:
-        """Whether outputs were looked for, so that `resume` names what is missing."""
+        """Whether outputs were looked for, so that the run resumes only from a step whose files are here."""
         return self._arrival is not None
 
     def restore(self, directory: str, states: Sequence[str], earlier: list[Event]) -> None:
@@ -102,14 +103,15 @@ class Travel:
                 self.ledger, directory, order.working, knowledge, order.included, adopt, order.job_checksum
             )
             words = (word.rpartition("=")[2] for word in self._command[1:])
-            self._arrival.restore(states, [os.path.abspath(word) for word in words if word and "\0" not in word])
+            named = [os.path.abspath(word) for word in words if word and "\0" not in word]
+            order.directory = directory
+            host, hosts = own_place(os.environ)
+            ranks = _ranks_of_host() if hosts > 1 else None
+            self._arrival.restore(states, named, Whereabouts(self._record, earlier, order, host, ranks))
 
     def step_of_files(self, training: int) -> int | None:
-        """Returns the step of the files that this host, as one of several, has restored and not yet trained with."""
-        restored = self.ledger.restored()
-        if restored.resumed_at or not restored.sizes or not restored.place or restored.place[1] == 1:
-            return None
-        return min((step for number, step in filter(None, restored.moments) if number == training), default=None)
+        """Returns the last step of a training loop for which this host has the files; None if it has those of all."""
+        return choice.last_step_with_files(self.ledger.restored().limit, training)
 
     def adopt(self, directory: str, paths: Sequence[str]) -> None:
         """Makes files that no job of the run in ``directory`` has written travel with it."""
@@ -157,10 +159,10 @@ class Travel:
         order.caches = sorted({*order.caches, *named_caches().values()})
         order.secrets = sorted({*order.secrets, *secret_files.values_in(dict(os.environ), self._command)})
 
-    def start_over(self) -> None:
-        """Notes that the run has no state of its own."""
+    def lift_limit(self) -> None:
+        """Notes that the run trains on, so that this host has the files of each further step."""
         if self._arrival:
-            self._arrival.forget_losses()
+            self._arrival.lift_limit()
 
     def resume(self, moment: Moment, saved: Metadata, outputs: Outputs) -> None:
         """Fits the restored outputs to the state ``saved`` of ``moment``. Call it before ``Outputs.resume``."""
@@ -212,6 +214,11 @@ class Travel:
         with contextlib.suppress(ValueError):
             return os.path.realpath(os.path.join(self._record.roots["."], os.path.expanduser(path)))
         return path
+
+
+def _ranks_of_host() -> range:
+    first = int(os.environ.get("RANK", 0)) - int(os.environ.get("LOCAL_RANK", 0))
+    return range(first, first + int(os.environ.get("LOCAL_WORLD_SIZE", 1)))
 
 
 def knowledge_in(earlier: list[Event], record: RunRecord) -> FileKnowledge:

@@ -14,11 +14,11 @@ from msgspec.structs import replace
 from seamark._auto.files import aside
 from seamark._auto.files.writers.databases import COMPANIONS
 from seamark._auto.sync import disks
-from seamark._auto.sync.comparing import FileVersion, has_content, is_beginning_of, stamp_of, version_at
+from seamark._auto.sync.comparing import FileVersion, has_content, is_beginning_of, version_at
 from seamark._auto.sync.ledger import Holdings, Restored
 from seamark._auto.sync.lists import OutputEntry, OutputList, Shelf
 from seamark._auto.sync.sending import LOGS, signature
-from seamark._auto.sync.unpacking import Outcome, Unpacker
+from seamark._auto.sync.unpacking import Outcome, Unpacker, downloads, is_valid
 from seamark._worker.connection.notices import print_line, some, tell_user
 
 MOST_VERSIONS = 8
@@ -45,7 +45,8 @@ class Restorer:
 
     Attributes:
         newest: the shelf's last list, which knows further versions of the run's files.
-        is_outdated: whether ``outputs`` is older than the state, so that this host may have the better version.
+        written: the paths of the entries that this object has written.
+        damaged: the files whose stored contents are missing or damaged.
     """
 
     shelf: Shelf
@@ -55,7 +56,8 @@ class Restorer:
     restored: Restored
     outputs: OutputList
     newest: OutputList
-    is_outdated: bool
+    written: list[str] = field(default_factory=list)
+    damaged: list[str] = field(default_factory=list)
     _bytes: int = 0
     _printed_at: float = field(default_factory=time.monotonic)
 
@@ -64,20 +66,13 @@ class Restorer:
         """The host that has stored the outputs."""
         return self.shelf.host
 
-    def is_as_left(self, path: str) -> bool:
-        """Whether this host has the very version of a file that the job could not store any more."""
-        with contextlib.suppress(OSError):
-            status = os.stat(self._absolute(path))
-            return self.outputs.left.get(path) == stamp_of(status.st_size, status.st_mtime_ns)
-        return False
-
     # --- comparing -----------------------------------------------------------------------------------------
 
     def compare(self, root: str, entries: Mapping[str, OutputEntry], *, is_at_home: bool = False) -> Wanted:
         """Notes the entries that this host has, and returns the others. It changes no file.
 
         Args:
-            is_at_home: whether the running job has written to this very directory since the list.
+            is_at_home: whether the run has written to this very directory since the list.
         """
         versions = {path: self._version_of(path, entry) for path, entry in entries.items()}
         wanted: Wanted = {}
@@ -133,7 +128,7 @@ class Restorer:
             if not has_journal and (version is FileVersion.REPLACEABLE or is_beginning_of(place, downloaded)):
                 aside.replace(place, downloaded)
                 return "written"
-            gives_way = self.knowledge.is_exclusive(self._absolute(path)) and not self.is_outdated and not has_journal
+            gives_way = self.knowledge.is_exclusive(self._absolute(path)) and not has_journal
             second = os.path.join(os.path.dirname(path), aside.keep_both(place, downloaded, gives_way=gives_way))
             if gives_way:
                 moved.append(second)
@@ -156,6 +151,19 @@ class Restorer:
         self._tell(base, [path for path in first if outcomes.get(path.removeprefix(prefix)) == "written"], wanted)
         self._name_both(moved, list(beside.values()))
 
+    def verify(self, wanted: Wanted) -> None:
+        """Looks for damage in a result of `compare` that is written only later."""
+        files = {path: entry for path, (entry, _) in wanted.items() if is_valid("file", entry)}
+        chunks = downloads(self.shelf, list(files.values()))
+        self.damaged += [path for path, entry in files.items() if sum(next(chunks) is None for _ in entry.chunks)]
+
+    def take_back(self) -> None:
+        """Deletes what this object has written, because the run resumes from another checkpoint."""
+        for path in sorted(self.written, reverse=True):
+            with contextlib.suppress(OSError):
+                is_folder = self.outputs.entries[path].kind == "directory"
+                aside.remove_stored_version(self._absolute(path), is_folder=is_folder)
+
     def remove_outdated(self, removed: Mapping[str, OutputEntry]) -> None:
         """Deletes the stored versions that this host still has of outputs which the script has removed elsewhere."""
         for path, entry in sorted(removed.items(), reverse=True):
@@ -176,25 +184,26 @@ class Restorer:
         restored = self.restored
         if outcome in ("written", "equal"):
             self._hold(path, entry, is_same=True)
+            self.written += [path] if outcome == "written" else []
             if entry.kind == "file":
                 restored.sizes[path] = entry.size
                 restored.open += [path] if entry.is_open else []
         elif path in beside:
             self._hold(beside[path], entry, is_same=True)
             restored.not_continued.append(path)
-            if self.is_outdated and self.knowledge.is_exclusive(self._absolute(path)):
-                held.unsent.append(path)
-            else:
-                held.absent[path] = entry
+            held.absent[path] = entry
         elif outcome is not None:
             held.absent[path] = entry
-            if outcome != "in the way":
-                restored.missing.append(path)
+            if outcome == "damaged":
+                self.damaged.append(path)
+            elif outcome == "refused":
+                restored.left_out.append(path)
             elif entry.kind != "directory":
                 restored.in_the_way.append(path)
 
     def _tell(self, base: str, written: list[str], wanted: Wanted) -> None:
-        if count := sum(wanted[path][0].kind == "file" for path in written):
+        count = sum(wanted[path][0].kind == "file" for path in written)
+        if count and not self.damaged:
             print_line(f"restored {count:,} of the run's files in {base}, {self._bytes / 1e6:,.1f} MB")
         self._bytes = 0
 

@@ -7,19 +7,18 @@ import os
 import stat
 import time
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import BinaryIO
 
 from msgspec.structs import replace
 
 from seamark._auto.files.appends import Appends
 from seamark._auto.files.series import CLOCK_TICK
-from seamark._auto.record import directory
 from seamark._auto.record.names import is_below
-from seamark._auto.sync import disks, lists, secret_files
+from seamark._auto.sync import choice, disks, lists, saved_states, secret_files
 from seamark._auto.sync.comparing import has_chunk, stamp_of
 from seamark._auto.sync.ledger import Ledger
-from seamark._auto.sync.lists import CHUNK_BYTES, DATA, IN_FLIGHT, ListName, Moment, OutputEntry, OutputList, Shelf
+from seamark._auto.sync.lists import CHUNK_BYTES, DATA, IN_FLIGHT, ListName, OutputEntry, OutputList, Shelf
 from seamark._auto.sync.order import OutputOrder
 from seamark._auto.sync.survey import Survey
 from seamark._base.urls import is_url
@@ -30,8 +29,6 @@ from seamark._worker.host.host_memory import HostMemory
 
 ROUNDS, PAUSE = 3, 0.2
 """How often a file that is being written is read, and the seconds in between."""
-LIST_EVERY = 3.0
-"""The seconds between the lists of an upload that the machine's end may cut short."""
 MOST_REMOVED = 1_000
 LOGS = (".log", ".wandb")
 """The endings of the logs that libraries write."""
@@ -42,10 +39,13 @@ def signature(status: os.stat_result) -> str:
     return f"{status.st_ino} {status.st_size} {status.st_mtime_ns} {status.st_ctime_ns}"
 
 
-def newest_moment(states: Sequence[str]) -> Moment | None:
-    """Returns the moment of the newest checkpoint, given the state directory of each training loop."""
-    steps = ((number, directory.saved_steps(state)) for number, state in reversed(list(enumerate(states))))
-    return next(((number, max(found)) for number, found in steps if found), None)
+def _is_denied(path: str) -> bool:
+    """Whether the permissions keep the job from reading a file or a folder."""
+    try:
+        os.close(os.open(path, os.O_RDONLY | os.O_NONBLOCK))
+    except OSError as error:
+        return isinstance(error, PermissionError)
+    return False
 
 
 class Sender:
@@ -63,12 +63,15 @@ class Sender:
         """Stores the outputs for the checkpoint of ``step``, and returns warnings. Raises an OSError if that fails.
 
         Args:
-            hurries: whether the machine may be about to vanish. Then lists of what has arrived are published meanwhile,
-                and nothing is uploaded if the checkpoint has a list without open files.
+            hurries: whether the machine may be about to vanish. Then nothing is uploaded if the checkpoint has a list
+                without open files.
             is_final: whether the script has ended. Then a file that is still open stays so.
         """
         ledger, self._order, self._step = Ledger(self._memory, order.number), order, step
         with ledger.locked():
+            limit = ledger.restored().limit
+            if limit and limit < (len(order.states) - 1, step) and not is_final:
+                raise StoreError("this host does not have those of that step")
             self._held = held = ledger.holdings(order.directory)
             # An exiting rank closes its files, so that an archive becomes complete.
             has_open_files = any(entry.is_open for entry in held.entries.values())
@@ -77,6 +80,7 @@ class Sender:
             self._survey = survey = Survey(order, ledger, held, is_final=is_final)
             self._found = {survey.portable(path): status for path, status in survey.findings.outputs.items()}
             self._missing = set(map(survey.portable, survey.findings.unreadable))
+            self._denied: set[str] = set()
             if hurries:
                 # The next job has to know the files of the last steps, also if their rank was cut off.
                 survey.record.flush(syncs=True)
@@ -86,7 +90,7 @@ class Sender:
                 order.check_owner()
                 self._read_shelf()
                 if not is_stored:
-                    self._upload(hurries=hurries)
+                    self._upload()
                 name = self._publish()
             except BaseException:
                 # Some chunks of this attempt may not have arrived.
@@ -96,14 +100,18 @@ class Sender:
             if is_stored:
                 return []
             warnings = list(survey.notes())
-            held.sent, held.unsent = name.moment, sorted(self._missing)
+            held.sent = None if self._missing else name.moment
+            held.unsent = sorted(self._missing)
+            held.damaged -= self._stored or set()
             held.roots = list(map(survey.portable, survey.roots))
             held.sightings.settle(survey.findings.outputs)
             ledger.keep(held)
             # The next list tries again.
             with contextlib.suppress(OSError):
                 self._delete_unused(name)
-        if unread := sorted(self._missing):
+        if self._missing and not is_final:
+            raise StoreError(f"can't read {some(sorted(self._missing), ', ')}")
+        if unread := sorted(self._missing | self._denied):
             warnings.append(f"these outputs can't be read, and are lost with this machine: {some(unread, ', ')}")
         are_open = [path for path, entry in held.entries.items() if entry.is_open and not self._is_text(path)]
         if is_final and are_open:
@@ -126,7 +134,7 @@ class Sender:
 
     # --- uploading -----------------------------------------------------------------------------------------
 
-    def _upload(self, *, hurries: bool) -> None:
+    def _upload(self) -> None:
         held, found, changed = self._held, self._found, []
         were_open = {path for path, entry in held.entries.items() if entry.is_open}
         held.absent = {path: each for path, each in held.absent.items() if path not in found and self._has(each)}
@@ -142,21 +150,19 @@ class Sender:
                 self._set_entry(path, held.entries[path])
         changed.sort(key=lambda path: found[path].st_size)
         self._missing.update(changed)
-        listed_at = 0.0
         for left in reversed(range(ROUNDS)):
             read = dict[str, os.stat_result]()
             for path in changed:
-                if hurries and time.monotonic() > listed_at + LIST_EVERY:
-                    self._settle(read)
-                    self._publish()
-                    listed_at = time.monotonic()
                 if before := self._upload_file(path):
                     read[path] = before
             # A log stays open, but a checkpoint that the script is saving is soon complete.
             changed = [path for path in self._settle(read) if path not in were_open]
             if not changed or not left:
-                return
+                break
             time.sleep(PAUSE)
+        # No later checkpoint could store these either, and the script can't depend on their contents.
+        self._denied = {path for path in self._missing if _is_denied(self._survey.absolute(path))}
+        self._missing -= self._denied
 
     def _drop_removed(self) -> None:
         """Drops the entries whose files have vanished under this job, and those whose chunks are not stored."""
@@ -299,6 +305,7 @@ class Sender:
                 # Any chunk may be the only copy of one of its files.
                 self._lists[name] = set(self._stored)
                 self._damaged.add(name)
+        self._stored -= self._held.damaged
         if not is_url(self._order.directory):
             # A killed writer may have left half a file.
             self._delete_chunks(self._stored.difference(*self._lists.values()))
@@ -331,30 +338,30 @@ class Sender:
             disks={survey.portable(root): disks.disk_of(root).identity for root in survey.roots},
             left=self._unstored_stamps(),
             removed=held.removed,
-            left_out=sorted(map(survey.portable, survey.findings.secrets | survey.findings.left_out)),
+            left_out=sorted({*map(survey.portable, survey.findings.secrets | survey.findings.left_out), *self._denied}),
         )
-        self._shelf.write(name, outputs)
+        intact = [chunks for each, chunks in self._lists.items() if each not in self._damaged]
+        self._shelf.write(name, outputs, intact)
+        assert self._stored is not None
+        self._stored.update(outputs.pages)
         self._lists[name] = outputs.chunks
         return name
 
     def _delete_unused(self, newest: ListName) -> None:
-        """Keeps only the newest list, the damaged ones, and those from which a new machine may resume now."""
+        """Keeps only the newest list, and those of the checkpoints, even if they are damaged."""
         order, store = self._order, self._shelf.store
         # Such a cache deletes at once, while the newer list may still wait in it.
         if store.has_write_back_cache:
             return
-        moment = newest_moment(order.states)
+        saved = saved_states.begun_moments(order.states)
+        self._damaged = {name for name in self._damaged if name.moment in saved}
         intact = self._lists.keys() - self._damaged
-        kept = {newest, lists.list_for(intact, moment) or newest}
-        if moment == newest.moment and order.hosts > 1:
-            # A lost host has no list for an emergency checkpoint, so the run may go back to the one before it.
-            before = max(directory.saved_steps(order.states[moment[0]]) - {moment[1]}, default=0)
-            kept.add(lists.list_for(intact, (moment[0], before)) or newest)
+        kept = {newest, *choice.lists_to_try(intact, saved)}
         order.check_owner()
         store.delete([str(name) for name in intact - kept])
         self._lists = {name: self._lists[name] for name in kept | self._damaged}
         self._delete_chunks((self._stored or set()).difference(*self._lists.values()))
-        if not order.host and all(name.hosts == order.hosts for name in kept) and moment:
+        if not order.host and all(name.hosts == order.hosts for name in kept) and saved:
             for shelf in lists.shelves_of(order.directory):
                 if shelf.host >= order.hosts and shelf.is_intact():
                     shelf.store.delete_folder()

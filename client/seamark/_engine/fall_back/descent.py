@@ -101,6 +101,9 @@ class ScriptSide:
     def leave_to_script(self) -> None:
         """Has later attempts show the script its own checkpoints, and restore nothing."""
 
+    def accept_files(self) -> None:
+        """Notes that the run trains on with the files that this host has, so that they fit all further states."""
+
 
 class _Knowledge(NamedTuple):
     """What a rank contributes to the choice of a rung."""
@@ -122,6 +125,7 @@ class Descent:
         newest: the run's newest state, if it has any.
         is_asked_for: whether the user has chosen that state, so that the run resumes from it in any case.
         loaded_step: as in ``ResumableRun.restore``.
+        step_of_files: as in ``LoopRecord``.
 
     Attributes:
         rung: how this attempt continues, after `choose`.
@@ -139,6 +143,7 @@ class Descent:
         *,
         is_asked_for: bool,
         loaded_step: int,
+        step_of_files: int | None = None,
     ) -> None:
         self._snapshots = snapshots
         self._script = script
@@ -168,7 +173,12 @@ class Descent:
         self._has_loaded_later_files = any(each.has_loaded_later_files for each in told)
         has_other_size = saved.get("generators", (0, world_size()))[1] != world_size()
         self._is_on = newest is not None and not (is_asked_for or has_other_size or _has_ended(saved))
-        self._anchor_step = self.newest_step if all(each.begins_epoch for each in told) else None
+        self._step_of_files = self.newest_step if step_of_files is None else min(step_of_files, self.newest_step)
+        self._has_files = self._step_of_files == self.newest_step
+        self._are_files_accepted = step_of_files is None
+        self._is_on |= not self._has_files
+        begins_epoch = self._has_files and all(each.begins_epoch for each in told)
+        self._anchor_step = self.newest_step if begins_epoch else None
         self._is_storage_away = any(each.is_storage_away for each in told)
         self._is_anchor_assumed = False
         """Whether this attempt has not looked for the anchor. After a fall, the next one does."""
@@ -215,6 +225,7 @@ class Descent:
             can_resume_itself=bool(self._own_checkpoint) or has_moved_on,
             accepts_difference=ACCEPT_DIFFERENCE.read(),
             avoided=history.avoided,
+            has_files=self._has_files,
         )
 
     # --- the start of the attempt --------------------------------------------------------------------------
@@ -229,7 +240,7 @@ class Descent:
             return newest
         anchors = self._snapshots.anchors
         if self._anchor_step is None:
-            self._anchor_step = anchors.find(self.newest_step)
+            self._anchor_step = anchors.find(self._step_of_files)
         if self._anchor_step is not None and self._anchor_step < self._loaded_step:
             self._anchor_step = None
         self.rung = choose_rung(self._facts())
@@ -315,7 +326,7 @@ class Descent:
         """Keeps a stopped job from saying that no step is lost, if the next one may not use its newest state."""
         # The facts describe the state that this attempt has found, and the next one finds another.
         facts = self._facts()._replace(has_anchor=True, can_replay=True, seconds=time.monotonic() - self._began)
-        if choose_rung(facts) is not Rung.SNAPSHOT:
+        if choose_rung(facts._replace(has_files=self._has_files or not self.is_behind)) is not Rung.SNAPSHOT:
             report_expected_fall(self._directory)
 
     def _tell_cost(self) -> None:
@@ -350,6 +361,8 @@ class Descent:
             # The thread of the votes reads the holds.
             self._snapshots.last_vote()
             self.end_hold()
+        if not self._are_files_accepted and (self._has_files or not self.is_behind):
+            self._accept_files()
         return self.newest_step + 1 if self.is_behind else NEVER
 
     def _plan_snapshot(self, step: int) -> None:
@@ -359,6 +372,13 @@ class Descent:
     def end_hold(self) -> None:
         """Allows snapshots again."""
         self._snapshots.holds.discard(BEHIND)
+        if not self._are_files_accepted:
+            self._accept_files()
+
+    def _accept_files(self) -> None:
+        self._are_files_accepted = True
+        self._has_files = True
+        self._script.accept_files()
 
     # --- the verdict ---------------------------------------------------------------------------------------
 

@@ -28,9 +28,10 @@ from seamark._storage.disk import rollback, shares
 from seamark._storage.disk.formats import Destination, Format, choose_format
 from seamark._storage.disk.giving_way import rotate, write_within_room
 from seamark._storage.disk.object_directory import open_directory
-from seamark._storage.disk.reader import StateReader, newest_step, parts_of_step
+from seamark._storage.disk.reader import StateReader, newest_step
 from seamark._storage.disk.state_directory import StateDirectory
 from seamark._storage.interface import Found, OutputSender, Storage, Template
+from seamark._storage.last_save_outputs import head_start, note_unsent, without_files
 from seamark._storage.memory import packing
 from seamark._storage.memory.description import fingerprints_of
 from seamark._storage.memory.index import SnapshotView
@@ -46,6 +47,7 @@ from seamark._worker.stops import fence
 from seamark._worker.stops.preemption import has_sigterm
 
 PROBE_BYTES = 32 << 20
+OUT_OF_TIME = "their upload has not ended in time"
 
 _writers: dict[int, Background[None]] = {}
 """The checkpoint writer thread, by process id. It outlives in-process restarts, so writes never overlap."""
@@ -121,7 +123,13 @@ class DiskStorage(Storage):
         self.wanted_step: int | None = None
         self.has_gone_back = False
         self.outputs: OutputSender | None = None
-        self.reports, self._sends_outputs = True, False
+        self.reports = True
+        self._memory = memory
+        self._files_error = ""
+        """Why the script's files are not stored with the checkpoint that is being written."""
+        self._defers_report = False
+        """Whether the report of this rank's part waits for the rest of those files."""
+        self._written_attempt = ""
         self._attempt = ""
         """The id that all ranks have for the most recent checkpoint."""
         # The time is in the host's memory, so that a job with frequent faults saves too.
@@ -179,21 +187,20 @@ class DiskStorage(Storage):
     def read_earlier(self, template: Template, steps: range) -> Found | None:
         """Rolls back to the latest checkpoint among ``steps``.
 
-        It gives up no pinned checkpoint, and at most one periodic one, which an outage may have left without outputs.
+        It gives up no pinned checkpoint.
         """
         if self.has_gone_back:
             return None
         (directory := self._directory).look_together()
         saved = directory.all_steps()
-        reader, given_up = StateReader(directory, list(self._shards)), 0
+        reader = StateReader(directory, list(self._shards))
         for step in sorted(set().union(*gather(saved)), reverse=True):
             if step in steps and (found := reader.read_newest(template, only=step)):
                 self.has_gone_back, self.wanted_step = True, None
                 self._complete = None if found.is_emergency else step
                 self._notes.on_disk(step)
                 return found
-            given_up += any(gather(step in directory.divided_steps() or bool(parts_of_step(directory, step))))
-            if given_up > 1 or any(gather(step in directory.pinned())):
+            if any(gather(step in directory.pinned())):
                 break
         return None
 
@@ -225,18 +232,36 @@ class DiskStorage(Storage):
 
         fingerprints = fingerprints_of(packed.entries(contents, []))
         source = _Source(step, fingerprints, lambda names: {name: state[name] for name in names}, fence.current, share)
-        if write := self._prepare(source, None):
+        write = self._prepare(source, None)
+        hurries = self.outputs is not None and any(gather(has_sigterm()))
+        self._files_error = self._send_outputs_together(step, head_start(), hurries=hurries)
+        is_cut_short = self._files_error == OUT_OF_TIME
+        if write:
+            self._defers_report = is_cut_short
             write()
-        return self._agree_on_error(step, self._last[1] if write else "")
+        error = next(filter(None, gather(self._last[1] if write else "")), "")
+        if is_cut_short and not error:
+            self._files_error = self._send_outputs_together(step, SAVE_TIMEOUT.read() / 2, hurries=hurries)
+        if write and is_cut_short:
+            self._defers_report = False
+            self._report_write(step)
+        if error:
+            return error
+        if not self._files_error:
+            self._tidy_after(step)
+            return ""
+        # The earlier checkpoints stay, because a new machine needs them.
+        self._notes.on_disk(step)
+        self._note_unsent(step)
+        return without_files(self._files_error)
 
-    def _agree_on_error(self, step: int, own: str) -> str:
-        if not (error := next(filter(None, gather(own)), "")):
-            self._notes.on_disk(step)
-            self._directory.drop_snapshots(step)
-            if self._rank == 0:
-                with contextlib.suppress(OSError), writing():
-                    rotate(self._directory, step)
-        return error
+    def _tidy_after(self, step: int) -> None:
+        """Removes the checkpoints that the complete one of ``step`` replaces."""
+        self._notes.on_disk(step)
+        self._directory.drop_snapshots(step)
+        if self._rank == 0:
+            with contextlib.suppress(OSError), writing():
+                rotate(self._directory, step)
 
     def let_last_save_pass(self) -> None:
         """Waits for the emergency checkpoint writer if all ranks received SIGTERM.
@@ -268,7 +293,10 @@ class DiskStorage(Storage):
                 own = self._notes.wait_for_result(step)
             error = next(filter(None, gather(own)), "")
         # Unlike the writer, the ranks can make room on a full disk.
-        return None if error and not self._directory.has_manifests else error
+        if error:
+            return error if self._directory.has_manifests else None
+        with self._call.saving():
+            return without_files(self._send_outputs_together(step, SAVE_TIMEOUT.read() / 2, hurries=True))
 
     def measure_speed(self, share: int) -> None:
         """Warns if an emergency checkpoint would exceed the save timeout.
@@ -297,7 +325,7 @@ class DiskStorage(Storage):
             directory.add(())
 
         def write() -> str:
-            self.send_outputs(step)
+            self._files_error = self._send_outputs(step, head_start(), hurries=False)
             if not part or not (self._directory.has_manifests or os.path.exists(self._directory.path)):
                 return ""
             part()
@@ -306,16 +334,33 @@ class DiskStorage(Storage):
         if part or self.outputs:
             _postponed[os.getpid()] = write
 
-    def send_outputs(self, step: int) -> None:
-        """Sends this host's outputs for a checkpoint that is written synchronously.
+    def _send_outputs(self, step: int, seconds: float, *, hurries: bool) -> str:
+        """Sends this host's outputs for a checkpoint that is written synchronously, and returns the error, if any.
 
-        After SIGTERM, that may take half of the save timeout. The emergency checkpoint writer then sends the rest.
+        After SIGTERM, that may take ``seconds``. The emergency checkpoint writer sends the rest.
         """
-        if self.outputs:
-            self._writer.result()
-            end = time.monotonic() + SAVE_TIMEOUT.read() / 2
-            with writing():
-                self.outputs.send(step, lambda: has_sigterm() and time.monotonic() > end, hurries=has_sigterm())
+        if self.outputs is None:
+            return ""
+        self._writer.result()
+        end = time.monotonic() + seconds
+
+        def is_cancelled() -> bool:
+            return (hurries or has_sigterm()) and time.monotonic() > end
+
+        with writing():
+            error = self.outputs.send(step, is_cancelled, hurries=hurries or has_sigterm())
+        return OUT_OF_TIME if error and is_cancelled() else error
+
+    def _note_unsent(self, step: int) -> None:
+        if self._files_error and self._memory:
+            note_unsent(self._memory, step)
+
+    def _send_outputs_together(self, step: int, seconds: float, *, hurries: bool) -> str:
+        """Calls `_send_outputs` on all ranks, and returns the error of any."""
+        if self.outputs is None:
+            return ""
+        errors = gather(self._send_outputs(step, seconds, hurries=hurries))
+        return OUT_OF_TIME if OUT_OF_TIME in errors else max(errors)
 
     # --- in the background ---------------------------------------------------------------------------------
 
@@ -327,14 +372,16 @@ class DiskStorage(Storage):
         part, outputs = self._prepare(_Source.of(step, snapshot), group), self.outputs
         streaming = self._directory.streaming
 
+        def is_cancelled() -> bool:
+            return streaming.is_cancelled
+
         def write() -> None:
-            # The outputs go first, so that a checkpoint that exists has them.
+            # The state is written even if its files fail, because a machine that stays can resume from it.
             if outputs:
-                self._sends_outputs = True
                 with writing():
-                    outputs.send(step, lambda: streaming.is_cancelled)
-                outputs.meet(self._attempt, lambda: streaming.is_cancelled, waits=part is not None)
-                self._sends_outputs = False
+                    error = outputs.send(step, is_cancelled)
+                self._files_error = outputs.meet(self._attempt, error, is_cancelled, waits=part is not None)
+                self._note_unsent(step)
             if part:
                 part()
 
@@ -386,8 +433,7 @@ class DiskStorage(Storage):
     def report_if_slower(self, seconds: float) -> None:
         """Reports a problem, once, if this rank's background write has been running for more than ``seconds``."""
         if self.is_busy() and self._unreported is not None and time.monotonic() - self.began > seconds:
-            cause = ", because it waits for the run's files: see --exclude-output" * self._sends_outputs
-            problem = self._directory.path, self._unreported, f"its write has not ended within {seconds:g} s{cause}"
+            problem = self._directory.path, self._unreported, f"its write has not ended within {seconds:g} s"
             self._unreported = None
             with self._call.fence.atomic():
                 threading.Thread(target=report_save, args=problem, name="seamark-report", daemon=True).start()
@@ -406,7 +452,10 @@ class DiskStorage(Storage):
                         )
             except (CheckpointError, OSError) as error:
                 why = self._last[1] or text_of(error)
-        return self._agree_on_error(step, why)
+        error = next(filter(None, gather(why)), "")
+        if not error:
+            self._tidy_after(step)
+        return error
 
     # --- the parts -----------------------------------------------------------------------------------------
 
@@ -508,7 +557,7 @@ class DiskStorage(Storage):
 
     def _write(self, step: int, write: Callable[[], str]) -> None:
         """Tidies up after the last checkpoint, calls ``write``, which returns the attempt, and reports the result."""
-        parts, attempt = list(self._parts), ""
+        self._written_attempt = ""
         try:
             with writing():
                 if self._incomplete:
@@ -522,19 +571,23 @@ class DiskStorage(Storage):
                         self._directory.pin_if_due(self._complete, hours)
                     with contextlib.suppress(OSError):
                         rotate(self._directory, self._complete)
-                attempt = write()
+                self._written_attempt = write()
             self._last, self.ended = (step, ""), time.monotonic()
             self._keep_time()
         except Exception as error:  # a thread in the background has no caller that could report it
             self._last, self.ended = (step, text_of(error)), time.monotonic()
             if self._directory.streaming.is_cancelled:
                 return
+        if not self._defers_report:
+            self._report_write(step)
+
+    def _report_write(self, step: int) -> None:
         if not self.reports:
             return
-        known, failure = sorted(set(parts)), self._last[1] or self._directory.store.doubt
-        report_save(
-            self._directory.path, step, failure, part=known.index(parts[self._rank]), parts=len(known), attempt=attempt
-        )
+        known = sorted(set(self._parts))
+        part = known.index(self._parts[self._rank])
+        failure = self._last[1] or without_files(self._files_error) or self._directory.store.doubt
+        report_save(self._directory.path, step, failure, part=part, parts=len(known), attempt=self._written_attempt)
 
     def _replace(self, part: Shard, step: int, state: PackedState, guard: SaveGuard | None) -> None:
         """Writes a part, replacing one from another attempt. Does nothing if the same attempt already wrote it."""

@@ -9,9 +9,10 @@ from msgspec.structs import replace
 
 from seamark._auto.files.appends import Appends
 from seamark._auto.files.aside import Aside
-from seamark._auto.sync import disks, lists, unpacking
+from seamark._auto.sync import choice, disks, lists, unpacking
 from seamark._auto.sync.ledger import Mark, training_periods
-from seamark._auto.sync.lists import CHUNK_BYTES, ListName, OutputEntry, Shelf, list_for
+from seamark._auto.sync.lists import CHUNK_BYTES, ListName, OutputEntry, Shelf
+from seamark._objects.store import StoreError
 from seamarkd.cli import stored_runs
 
 
@@ -54,7 +55,10 @@ def test_a_removed_output_does_not_come_back_and_its_chunks_are_deleted(machine)
     first.checkpoint(2)
     assert machine("b").resume(2).files() == {"new.pt": b"new"}
     first.checkpoint(3)
-    assert Shelf(str(first.run), 0).chunks() == {lists.digest_of(b"new")}
+    assert lists.digest_of(b"old") in Shelf(str(first.run), 0).chunks()
+    first.drop_state(1)
+    first.checkpoint(4)
+    assert lists.digest_of(b"old") not in Shelf(str(first.run), 0).chunks()
 
 
 def test_a_list_whose_checkpoint_was_not_completed_is_not_used(machine, told):
@@ -91,26 +95,69 @@ def test_a_file_that_stays_open_is_named(machine, told):
     assert ["may be incomplete" in text and text.endswith("half.h5") for text in told] == [True]
 
 
-def test_an_upload_that_is_cut_short_leaves_a_list_of_what_is_missing(machine, sent, told):
+def test_a_state_without_files_counts_only_on_the_machine_that_has_computed_it(machine, told):
     first = machine("a")
-    first.write("early.pt")
+    first.write("best.pt", b"1")
     first.checkpoint(1)
+    first.write("best.pt", b"2")
     first.write("late.pt", b"late")
     first.save_state(2)
+    # The second job on the new machine must not take the files that the first has restored for the run's last ones.
+    for _ in range(2):
+        new = machine("b")
+        assert (new.arrive(), new.files()) == (1, {"best.pt": b"1"})
+    with pytest.raises(StoreError, match="does not have those of that step"):
+        new.checkpoint(2, hurries=True)
+    again = machine("a")
+    assert again.arrive() is None
+    again.checkpoint(3)
+    wanted = {"best.pt": b"2", "late.pt": b"late"}
+    assert (again.files(), machine("c").resume(3).files(), told) == (wanted, wanted, [])
 
-    def vanish(key):
-        if key.startswith("data/"):
-            raise SystemExit
 
-    sent.then = vanish
-    with pytest.raises(SystemExit):
-        first.sender.send(first.order, 2, hurries=True)
-    assert machine("b").resume(2).files() == {"early.pt": b"data"}
-    assert ["not stored in time" in text and text.endswith("late.pt") for text in told] == [True]
-    told.clear()
-    sent.then = lambda key: None
-    machine("a").resume(2).checkpoint(3)
-    assert (sorted(machine("c").resume(3).files()), told) == (["early.pt", "late.pt"], [])
+def test_a_machine_that_returns_can_not_resume_a_state_without_files_from_another(machine):
+    first = machine("a")
+    first.write("best.pt", b"1")
+    first.checkpoint(1)
+    first.write("late.pt")
+    second = machine("b").resume(1)
+    second.write("best.pt", b"2")
+    second.save_state(2)
+    assert (machine("a").arrive(), machine("b").arrive()) == (1, None)
+
+
+@pytest.mark.parametrize(
+    ("name", "stage", "limit"), [("best.pt", 1, 0), ("data.bin", 0, None), ("a.tmp", 1, None), (".env", 1, None)]
+)
+def test_a_state_without_any_list_is_lost_only_with_files_that_travel(machine, name, stage, limit):
+    first = machine("a", excluded=["*.tmp"])
+    first.write(name, stage=stage)
+    first.save_state(1)
+    assert machine("b", excluded=["*.tmp"]).arrive() == limit
+
+
+def test_a_step_that_lacks_a_share_supplies_no_file(machine):
+    first = machine("a")
+    first.write("best.pt", b"1")
+    first.checkpoint(1)
+    first.write("best.pt", b"2")
+    first.sender.send(first.order, 2)
+    (folder := first.run / f"loop-1/snapshot_00000002_{16 * '0'}").mkdir()
+    (folder / "rank-0.share").write_bytes(b"half")
+    new = machine("b")
+    assert (new.arrive(), new.files()) == (1, {"best.pt": b"1"})
+
+
+def test_a_run_that_goes_back_gets_the_files_of_that_step(machine, monkeypatch):
+    first = machine("a")
+    for step in (1, 2, 3):
+        first.write("best.pt", b"%d" % step)
+        first.write(f"{step}.pt", b"")
+        first.checkpoint(step)
+    monkeypatch.setenv("SEAMARK_RESUME_STEP", "2")
+    assert machine("b").resume(2).files() == {"best.pt": b"2", "1.pt": b"", "2.pt": b""}
+    (first.run / "loop-1/resumed-from-2").touch()
+    assert machine("c").resume(3).files()["best.pt"] == b"3"
 
 
 def test_a_machine_knows_its_own_log_by_a_list_without_a_checkpoint(machine, told):
@@ -137,21 +184,6 @@ def test_a_new_machine_knows_which_rows_of_a_restored_table_are_the_runs(machine
     if has_own_table:
         machine("b").drop("all.csv", b"789")
     assert machine("b").resume(1).tails == ([] if has_own_table else Appends(first.record).export())
-
-
-def test_a_state_without_its_list_is_named_and_leaves_the_newer_files_of_its_machine(machine, told):
-    first = machine("a")
-    first.write("best.pt", b"1")
-    first.checkpoint(1)
-    first.write("best.pt", b"2")
-    first.write("late.pt")
-    first.save_state(2)
-    machine("b").resume(2)
-    assert ["its files are those of step 1" in text for text in told] == [True]
-    again = machine("a").resume(2)
-    again.checkpoint(3)
-    wanted = {"best.pt": b"2", "best.pt.stored-version": b"1", "late.pt": b"data"}
-    assert again.files() == machine("c").resume(3).files() == wanted
 
 
 def test_a_file_of_the_user_stays_and_the_output_stays_stored(machine, tmp_path, told):
@@ -225,7 +257,6 @@ def test_a_host_that_replaces_another_in_the_same_job_and_directory_changes_no_f
     first.checkpoint(1)
     first.write("last.pt", b"2")
     again = machine("a", job_checksum=7)
-    again.arrival.restore(again.order.states, ())
     assert (again.resume(5).files(), told) == ({"last.pt": b"2"}, [])
 
 
@@ -269,9 +300,12 @@ def test_an_output_on_a_failing_disk_stays_stored(machine, monkeypatch):
 
     with monkeypatch.context() as patches:
         patches.setattr(os, "lstat", lstat)
-        assert ["can't be read" in text for text in first.checkpoint(2)] == [True]
-        first.checkpoint(3)
-    assert machine("b").resume(3).files() == {"best.pt": b"data"}
+        with pytest.raises(StoreError, match=r"can't read \./best\.pt"):
+            first.checkpoint(2)
+        first.save_state(2)
+    new = machine("b")
+    assert (new.arrive(), new.files()) == (1, {"best.pt": b"data"})
+    assert machine("a").arrive() is None
 
 
 def test_a_damaged_list_deletes_nothing_and_the_one_before_it_is_used(machine, told):
@@ -284,9 +318,10 @@ def test_a_damaged_list_deletes_nothing_and_the_one_before_it_is_used(machine, t
     damaged = first.run / "outputs/host-0" / str(max(shelf.names()))
     damaged.write_bytes(damaged.read_bytes()[:-5])
     assert len(stored_runs.read_run(str(first.run)).damaged_lists) == 1
-    second = machine("b").resume(2)
-    assert second.files() == {"early.pt": b"early"}
-    assert ["not a valid list" in told[0], "those of step 1" in told[1]] == [True, True]
+    second = machine("b")
+    assert second.arrive() == 1
+    assert second.resume(1).files() == {"early.pt": b"early"}
+    assert ["not a valid list" in text for text in told] == [True]
     for step in (3, 4, 5):
         second.checkpoint(step)
     shelf.keep_only_newest()
@@ -342,7 +377,7 @@ def test_outputs_stay_under_their_names_behind_a_symlink_of_the_user(machine, tm
     assert (machine("b").resume(2).files(), told) == (wanted, [])
     third = machine("c")
     (third.home / "out").symlink_to(tmp_path / "scratch")
-    third.arrival.restore(third.order.states, ())
+    third.arrive()
     third.arrival.before_write(f"{third.home}/out/log.csv")
     assert sorted(os.listdir(tmp_path / "scratch")) == ["best.pt", "last.pt", "plot.png"]
 
@@ -358,15 +393,21 @@ def test_an_output_that_a_restart_has_moved_aside_is_sent_under_its_name(machine
     assert machine("b").resume(2).files() == {"samples.gz": b"earlier"}
 
 
-def test_a_damaged_chunk_is_named(machine, told):
+def test_a_checkpoint_with_a_damaged_file_supplies_none_and_the_file_is_sent_again(machine, told):
     first = machine("a")
-    first.write("a.pt", b"a")
-    first.write("b.pt", b"b")
+    first.write("b.pt", b"1")
     first.checkpoint(1)
+    for name, data in ("a.pt", b"a"), ("b.pt", b"2"), ("c.pt", b"c"):
+        first.write(name, data)
+    first.checkpoint(2)
     (first.run / "outputs/host-0/data" / lists.digest_of(b"a")).write_bytes(b"x")
-    assert machine("b").resume(1).files() == {"b.pt": b"b"}
-    assert [text.endswith("a.pt") for text in told] == [True]
     assert stored_runs.damaged_files(stored_runs.read_run(str(first.run)), bool) == ["a.pt"]
+    second = machine("b")
+    assert (second.arrive(), second.files()) == (1, {"b.pt": b"1"})
+    assert [text.endswith("a.pt") for text in told] == [True]
+    second.resume(1).write("a.pt", b"a")
+    second.checkpoint(3)
+    assert machine("c").resume(3).files() == {"a.pt": b"a", "b.pt": b"1"}
 
 
 def test_no_list_and_no_link_leads_out_of_the_directories(machine, tmp_path, told):
@@ -424,15 +465,24 @@ def test_one_host_takes_over_the_outputs_of_two(machine, told):
         each.checkpoint(1)
     alone = machine("b").resume(1)
     alone.checkpoint(2)
+    alone.drop_state(1)
     alone.checkpoint(3)
     assert [shelf.host for shelf in lists.shelves_of(str(alone.run))] == [0]
     assert (machine("c").resume(3).files(), told) == ({"rank-0.txt": b"0", "rank-1.txt": b"1"}, [])
 
 
-@pytest.mark.parametrize(("moment", "serial"), [((0, 5), 1), ((0, 7), 1), ((0, 9), 4), ((1, 1), 4), ((0, 4), None)])
-def test_which_list_belongs_to_a_checkpoint(moment, serial):
-    chosen = list_for([ListName(1, 1, 0, 5), ListName(2, 1, 0, 9), ListName(4, 1, 0, 9)], moment)
-    assert (chosen and chosen.serial) == serial
+@pytest.mark.parametrize(
+    ("saved", "wanted", "serials"),
+    [([5, 9], None, [4, 1]), ([5, 7], None, [1]), ([7], None, []), ([5, 9], 5, [1]), ([5, 7, 9], 7, [4])],
+)
+def test_which_lists_a_resume_tries(saved, wanted, serials):
+    names = [ListName(1, 1, 0, 5), ListName(2, 1, 0, 9), ListName(4, 1, 0, 9), ListName(5, 1, 0, 12)]
+    chosen = choice.lists_to_try(names, [(0, step) for step in saved], wanted and (0, wanted))
+    assert [name.serial for name in chosen] == serials
+
+
+def test_the_files_of_one_training_loop_serve_the_earlier_ones_and_no_later_one():
+    assert [choice.last_step_with_files((1, 7), training) for training in range(3)] == [None, 7, 0]
 
 
 def test_the_setup_code_of_a_restart_is_no_training():
