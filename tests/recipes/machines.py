@@ -55,7 +55,8 @@ def unused_host(home: Path, recipe: Recipe) -> Iterator[Host]:
     if recipe["machines"] != "same":
         shutil.rmtree(home / "work")
         shutil.copytree(home / "inputs", home / "work")
-    elif not vanishes(recipe):
+    elif not vanishes(recipe) and recipe["shell"] == "no":
+        # Only a job with daemons of its own needs places for their files.
         yield Host(home / "work", {})
         return
     with tempfile.TemporaryDirectory(prefix="seamark-") as disk:

@@ -31,6 +31,7 @@ from recipes.wide_data import other_batches
 
 OF_CHANGES = r"edited|changed"
 OF_MEMMAP = r"the script has not closed these files.*: (\S*mapped-\d\.dat(, )?)+$"
+OF_CUT_SAVES = r"the run resumes from step \d+, because a host lacks the files of step \d+"
 OF_LAUNCHERS = r"Restarts are faster if Seamark starts the ranks"
 SECOND_RESUME = "differs slightly, so the run resumes again"
 PROGRESS = re.compile(
@@ -313,6 +314,8 @@ def _needless_warnings(plain: Path, job: Path, recipe: Recipe, outcome: Outcome)
         topics.append(OF_CHANGES)
     if "memmap" in writers_in(recipe) and recipe["machines"] != "same":
         topics.append(OF_MEMMAP)
+    if recipe["cut_save"] != "no":
+        topics.append(OF_CUT_SAVES)
     if recipe["shell"] != "no":
         topics.append(OF_LAUNCHERS)
     if records(job, "oom-kills") or records(job, "killed-writes-*") or {"kill", "vanish"} & {*failure_kinds(recipe)}:
