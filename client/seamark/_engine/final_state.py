@@ -1,4 +1,4 @@
-"""Writes the checkpoint that stays when a run has finished, and deletes those that only served to resume it."""
+"""Writes the checkpoint that stays when a run has finished. ``pruning`` deletes the others."""
 
 from __future__ import annotations
 
@@ -7,13 +7,13 @@ from collections.abc import Sequence
 from seamark._base.aborts import BucketAbort
 from seamark._base.job_settings import PLAIN_CHECKPOINTS
 from seamark._checkpoint_files.job_lock import WrongDirectory
+from seamark._engine.pruning import drop_others
 from seamark._objects.store import text_of
 from seamark._state.schema import PackedState, Shard
 from seamark._storage.disk.disk_storage import DiskStorage
 from seamark._storage.disk.disk_storage import write_postponed as write_postponed
 from seamark._storage.disk.formats import Destination
 from seamark._storage.disk.object_directory import open_directory
-from seamark._storage.disk.pruning import drop_others
 from seamark._storage.disk.reader import newest_step
 from seamark._torch.group import gather, own_rank
 from seamark._worker.calls.call import Call

@@ -18,10 +18,10 @@ from seamark._auto.sync import compile_cache, lists
 from seamark._base.environment import ADDRESS, ALONE
 from seamark._base.urls import is_url
 from seamark._checkpoint_files.saving import writing
+from seamark._engine.pruning import keep_only
 from seamark._objects.archive import JOBS
 from seamark._objects.credentials import access_to
 from seamark._objects.locations import store_at
-from seamark._storage.disk.pruning import keep_only
 from seamark._worker.connection.notices import report_found, tell_user
 from seamark._worker.host.host_memory import CLOSING_ORDER, HostMemory, host_memory
 
