@@ -66,6 +66,10 @@ class LogCutter:
             last = shape_of(content[known : min(end, known + BLOCK)])
         return bool(last) and (not last.endswith(b"\n") or not shapes.isdisjoint(last.splitlines()))
 
+    def was_written_here(self, path: str) -> bool:
+        """Whether this rank has written all its earlier ranges in a file on this host, since its last reboot."""
+        return {each.boot for each in self._own(path) if not self._is_present(each)} == {self._appends.boot}
+
     def knows_start(self, path: str) -> bool:
         """Whether an earlier attempt has recorded the first bytes of a file."""
         return any(not each.start and not self._is_present(each) for each in self._appends.of(path))

@@ -15,7 +15,7 @@ import stat
 import time
 import weakref
 import zlib
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Buffer, Callable, Collection, Mapping
 from typing import Any, Literal
 
 from seamark._auto.files.appends import Appends
@@ -115,6 +115,13 @@ class Logs:
         if "a" in mode or path in self._spared or path in self._marked or self._journal.is_log(path):
             self._follow_writes(path, file)
         self._continue_parent(path)
+
+    def before_leaving(self, path: str) -> None:
+        """Notes that the script removes, renames or replaces a file. A log then lacks its earlier lines by right."""
+        self._appends.end_range(path)
+        if path in self._sizes:
+            self._changed.add(path)
+            self._mark_unrecorded(path)
 
     def add_event_file(self, path: str, writer: Any) -> None:
         """Starts tracking a new TensorBoard event file, which no other process writes to."""
@@ -286,12 +293,12 @@ class Logs:
                     self._resume_other_file(path, point)
 
     def _report(self, lacking: list[str]) -> None:
-        # A log that this process has made anew may be whole on another host.
-        if absent := [shown_path(path) for path in lacking if path in self._new]:
+        # A log that was written on another host may be whole there.
+        lost = [path for path in lacking if path not in self._new and self._cutter.was_written_here(path)]
+        for path in lost:
+            note_lost(f"the earlier lines of {shown_path(path)}")
+        if absent := [shown_path(path) for path in lacking if path not in lost]:
             tell_user(f"the run resumes, but lines that it had written are missing from {some(absent, ', ')}")
-        for path in lacking:
-            if path not in self._new:
-                note_lost(f"the earlier lines of {shown_path(path)}")
         self._cutter.name_doubts()
 
     def _old_size(self, path: str) -> int:
@@ -477,8 +484,8 @@ class Logs:
                 size = os.fstat(descriptor).st_size
                 if not appends:
                     self._check_sole_writer(path, size)
-                elif path not in self._marked and self._position.stage and (not is_text or b"\n" in bytes(data)):
-                    size = self._note_line(path, size, bytes(data))
+                elif path not in self._marked and self._position.stage and (not is_text or b"\n" in data):
+                    size = self._note_line(path, size, data)
                 self._appends.before_write(path, size, data)
             count = write_through(data)
             with contextlib.suppress(OSError):
@@ -489,9 +496,8 @@ class Logs:
                         self._mark_unrecorded(path)
             return count
 
-        def write(data: bytes) -> int:
-            if not isinstance(data, bytes):
-                data = memoryview(data).tobytes()
+        def write(given: Buffer) -> int:
+            data = memoryview(given).tobytes()
             if (header := self._headers.pop(path, b"")) and data.startswith(header):
                 return len(header)
             if os.getpid() != pid or not data or (not appends and path in self._unrecorded):

@@ -467,6 +467,7 @@ class Outputs:
         self.provisional.before_leaving(path)
         self.first_reads.before_change(path, is_in_place=False)
         self.aside.forget_cuts(path)
+        self.logs.before_leaving(path)
         self.writers.rewrites.before_leaving(path)
 
     def before_rename(self, source: str, target: str) -> None:

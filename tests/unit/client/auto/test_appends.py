@@ -170,6 +170,25 @@ def test_another_table_of_the_same_name_is_not_cut(job, tmp_path, is_replay):
     assert (lines(tmp_path), bool(known_losses())) == (["mine 0", "mine 1", "mine 2"], not is_replay)
 
 
+def test_a_log_that_the_script_has_replaced_is_no_loss(job, tmp_path):
+    (rank,) = job()
+    rank.train()
+    rank.write("step 0")
+    snapshot = rank.snapshot()
+    rank.outputs.before_leaving(rank.path)
+    (tmp_path / "log.txt").write_text("a summary\n")
+    job()[0].resume(snapshot)
+    assert (lines(tmp_path), known_losses()) == (["a summary"], ())
+
+
+def test_a_rank_that_moves_to_a_host_with_another_log_does_not_fall(job, tmp_path, monkeypatch):
+    (snapshot,) = killed_after_two_more_lines(job)
+    (tmp_path / "log.txt").write_text("of this host\n")
+    monkeypatch.setattr(appends, "_boot", lambda: 7)
+    job()[0].resume(snapshot)
+    assert (lines(tmp_path), known_losses()) == (["of this host"], ())
+
+
 def test_a_spawned_process_takes_its_early_lines_along_to_its_rank(job):
     (rank,) = job()
     rank.write("begins")
