@@ -24,7 +24,8 @@ from seamark._auto.record import directory, finished, names
 from seamark._auto.record.events import RESUMED, DamagedRecord, Note, TrainingStarted, only, read_events
 from seamark._auto.record.parent import state_directory
 from seamark._auto.record.restarts import UNPROTECTED
-from seamark._auto.run.script_run import RANKS, ScriptRun, current_run
+from seamark._auto.run.finishing import RANKS
+from seamark._auto.run.script_run import ScriptRun, current_run
 from seamark._auto.sync.dispatch import dispatch_outputs
 from seamark._auto.sync.of_run import TRAVELS
 from seamark._base import urls

@@ -185,10 +185,7 @@ class DiskStorage(Storage):
         return found
 
     def read_earlier(self, template: Template, steps: range) -> Found | None:
-        """Rolls back to the latest checkpoint among ``steps``.
-
-        It gives up no pinned checkpoint.
-        """
+        """Rolls back to the latest checkpoint among ``steps``."""
         if self.has_gone_back:
             return None
         (directory := self._directory).look_together()
@@ -200,14 +197,12 @@ class DiskStorage(Storage):
                 self._complete = None if found.is_emergency else step
                 self._notes.on_disk(step)
                 return found
-            if any(gather(step in directory.pinned())):
-                break
         return None
 
     def confirm_rollback(self, step: int) -> None:
-        """Deletes the checkpoints later than the step that a read has rolled back to."""
+        """Removes the checkpoints later than the step that a read has rolled back to."""
         self.has_gone_back = False
-        rollback.drop_later(self._directory, step)
+        rollback.drop_later(self._directory, step, keeps_all=self.wanted_step is not None)
         if self.wanted_step is not None:
             rollback.record(self._directory, step)
         report_found(self._directory.path, step)

@@ -23,6 +23,10 @@ def suspected(rung: Rung) -> Obstacle:
     [
         (Facts(has_anchor=True, can_resume_itself=True), SNAPSHOT),
         (Facts([SNAPSHOT], has_anchor=True), ANCHOR),
+        (Facts(has_files=False, has_anchor=True), ANCHOR),
+        (Facts(has_files=False), REPLAY),
+        (Facts(has_files=False, seconds=LONG), STOP),
+        (Facts(has_files=False, accepts_difference=True), SNAPSHOT),
         (Facts([SNAPSHOT], can_resume_itself=True), REPLAY),
         (Facts([SNAPSHOT, ANCHOR], has_anchor=True, seconds=LONG - 1), REPLAY),
         (Facts([SNAPSHOT], seconds=LONG, can_resume_itself=True), OWN_RESUME),
