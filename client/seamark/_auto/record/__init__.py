@@ -4,6 +4,7 @@ names           pure rules for a run's identity, and for names that contain a ti
 fingerprint     decides whether a saved state belongs to this run
 input_files     samples the data files for the fingerprint
 events          the stored format of the run's history
+lines           a line of that history, and the repair of a wrong byte in it
 stored_records  keeps that history in a bucket
 directory       finds, locks and removes the directory that holds the record
 finished        marks a finished run that stays, and chooses the directory of the next
