@@ -119,7 +119,8 @@ def try_recipe(runners: Runners, home: Path, recipe: Recipe, seed: int, plan: Pl
         _needless_warnings(plain, job, recipe, outcome),
     )
     passed = verdict_of_refusal(outcome.refusal, recipe) if outcome.refusal else Verdict()
-    return next(findings, passed)
+    # A log that has only repeated lines must not hide another finding.
+    return min(findings, key=lambda each: each.kind == "repeated output", default=passed)
 
 
 def _set_conditions(job: Path, plain: Path, recipe: Recipe, seed: int) -> None:
