@@ -7,6 +7,7 @@ hangs       the evidence of a hang, and its timeouts
 errors      reports of the script's exceptions, and Seamark's own errors in hooks
 stops       SIGTERM, the script's signal handlers, and the wrapper's interrupt
 host        the job's memory on this host, and the ranks that another launcher starts
+shell       keeps a command's shell script running through a failure
 
 The fork server calls ``outage_report``, ``restart_guard`` and ``user_stops``.
 """

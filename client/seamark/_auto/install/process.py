@@ -21,6 +21,7 @@ from seamark._auto.install.seeding import seed_as_at_first, watch_new_generators
 from seamark._auto.loops import importing, loop_hooks
 from seamark._auto.run.script_run import current_run
 from seamark._base.after_import import AfterImport
+from seamark._base.environment import STAND_IN
 from seamark._base.exceptions import RestartAbort
 from seamark._worker.errors.hook_errors import contained
 from seamark._worker.host import launched
@@ -81,7 +82,9 @@ def _watch_safetensors_of_numpy() -> None:
 def _at_exit(pid: int) -> None:
     # Of the programs below a worker, most are not meant to train.
     worker = launched.Worker.read()
-    is_script = os.getpid() == pid and (worker is None or (worker.pid == pid and not launched.has_launched_ranks()))
+    # A stand-in that leads its process group has taken the place of the shell, as after ``exec python``.
+    is_command = worker is not None and (worker.pid == pid or (STAND_IN in os.environ and os.getppid() == os.getpgrp()))
+    is_script = os.getpid() == pid and (worker is None or (is_command and not launched.has_launched_ranks()))
     run = current_run()
     is_cut_off = (run and (run.is_refused or run.saved)) or script_handlers.stop_request()
     if is_script and not is_cut_off and not hasattr(sys, "last_value"):

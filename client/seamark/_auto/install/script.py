@@ -10,6 +10,7 @@ from types import TracebackType
 from typing import Any
 
 from seamark._auto.hooks import file_hooks
+from seamark._auto.install import later_jobs
 from seamark._auto.install.seeding import adopt_seed
 from seamark._auto.run.script_run import ScriptRun, current_run, open_run
 from seamark._base.environment import COMMAND, STARTUP_DIRECTORY, WORKER
@@ -30,6 +31,7 @@ def begin_script(command: Sequence[str]) -> ScriptRun:
     """
     run = open_run(command)
     adopt_seed(run.seed)
+    later_jobs.follow_log(run)
     file_hooks.install(run)
     startup, paths = os.path.dirname(SEAMARK) + STARTUP_DIRECTORY, os.environ.get("PYTHONPATH", "")
     if WORKER in os.environ and startup not in paths.split(os.pathsep):
@@ -41,6 +43,7 @@ def begin_script(command: Sequence[str]) -> ScriptRun:
 def running_script(command: Sequence[str]) -> Iterator[None]:
     """Wraps the script's execution: opens the run first, and exits with an error code if it remains unfinished."""
     run = begin_script(command)
+    later_jobs.leave_out_if_done(run, command)
     try:
         yield
     except BaseException as error:

@@ -37,6 +37,7 @@ from seamark._auto.record.outside import with_moved
 from seamark._auto.record.parent import DEAD_END, Parent, find_parent
 from seamark._auto.record.restarts import UNPROTECTED, UnprotectedRestart
 from seamark._auto.record.stored_records import has_peers
+from seamark._auto.run import done_scripts
 from seamark._auto.run.ending import Ending
 from seamark._auto.run.finishing import RANKS as RANKS
 from seamark._auto.run.finishing import Finishing, present_notes, remove_links
@@ -91,7 +92,7 @@ class ScriptRun:
         notes: the values that earlier attempts have recorded, by name.
         has_state: whether a snapshot or checkpoint is expected to exist.
         is_left_to_script: whether the run has fallen back to the script's own resume, and so is not protected.
-        has_ended_before: whether the script has reached its end in an earlier attempt, whose job has not succeeded.
+        is_left_out: whether a command's script need not run, because an earlier attempt has reached its end.
         is_repeated: whether this process continues an earlier attempt.
         is_in_custom_loop: whether a custom loop is currently training.
         watches_files: whether the hooks act. They don't in a process that is no rank, or after the run has finished.
@@ -124,7 +125,7 @@ class ScriptRun:
         self.notes: dict[str, Any] = {}
         self.has_state = self.is_repeated = self.is_in_custom_loop = self.is_refused = False
         self.is_left_to_script = False
-        self.has_ended_before = False
+        self.is_left_out = False
         self.watches_files = True
         self.travel: Travel | None = None
         self.ending = Ending()
@@ -222,7 +223,6 @@ class ScriptRun:
         earlier = [event for event in events if event.program in ("", program) and not record.is_present(event)]
         states = {each.number: record.absolute(each.directory) for each in only(TrainingStarted, earlier)}
 
-        self.has_ended_before = finished.has_ended(earlier)
         self.travel = None
         if number and os.environ.get(CHECKPOINT_DIR):
             self.travel = Travel(record, area, number, self._argv)
@@ -239,6 +239,9 @@ class ScriptRun:
         if self.travel:
             self.outputs.before_write = self._restore_directory
             self.outputs.write_log = self.travel.write_log
+        self.is_left_out = done_scripts.may_leave_out(self.directory, earlier, record, self._argv)
+        if self.is_left_out:
+            return
         if self.saved and states and all(each.job != record.job for each in trainings):
             self._check_outputs(max(event.at for event in earlier if event.job != record.job))
         if self.watches_files:
@@ -584,20 +587,21 @@ class ScriptRun:
             self.record.wait_for_uploads()
 
     @property
-    def _has_finished(self) -> bool:
+    def has_finished(self) -> bool:
+        """Whether the script, which is ending, has completed its run."""
         is_stopped = self.is_in_custom_loop or preemption.has_sigterm() or is_job_interrupted()
         return self.is_in_script and not self.is_unfinished and not is_stopped
 
     def end_script(self) -> None:
         """Writes the final state of a run that stays. Call it before Python exits, when no thread can be started."""
-        if self._has_finished and self.trainings and self.ending.is_kept:
+        if self.has_finished and self.trainings and self.ending.is_kept:
             if self.travel:
                 self.travel.has_ended = True
             self.ending.write_final_state()
 
     def finish(self) -> None:
         """Completes a run whose script has ended without an error. Its state stays until the job has succeeded."""
-        if not self._has_finished:
+        if not self.has_finished:
             return
         self._keeps_state = True
         self.watches_files = False
@@ -617,7 +621,7 @@ class ScriptRun:
             finishing.close_as_recorded(is_kept=False)
 
     def skip(self) -> None:
-        """Leaves out a run that `has_ended_before`. It is closed if this job succeeds."""
+        """Leaves out a run that `is_left_out`. It is closed if this job succeeds."""
         self._keeps_state = True
         self._finishing().close_as_recorded(is_kept=self.ending.is_kept)
 

@@ -174,6 +174,12 @@ def continue_from(earlier: RankSets) -> None:
             known[0] = msgspec.structs.replace(known[0], number=earlier.number, starts=earlier.starts)
 
 
+def leave_out_set(number: int) -> None:
+    """Counts the set ``number`` as started, once each of its ranks has called this instead of training."""
+    if count_start(("left out", number)) == int(os.environ.get("WORLD_SIZE", "1")):
+        continue_from(msgspec.structs.replace(rank_sets(), number=number))
+
+
 def has_launched_ranks() -> bool:
     """Returns whether a descendant of this worker has started a run."""
     known = rank_sets()

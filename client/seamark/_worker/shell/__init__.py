@@ -1,11 +1,13 @@
 """Keeps the shell script of ``seamark run --auto-resume -- COMMAND`` running while its training is restarted.
 
-fork server ── worker                                    ends at each failure, like any worker
-               holder ── shell ─┬─ tee                   stay, because they have the shell's mark
-                                └─ stand-in ── program   the program has the worker's mark, and ends with it
-
 worker    runs the command through the holder, and exits with the shell's status
 holder    the shell's parent, which joins each new worker to the stand-ins
 stand_in  the process that the shell takes for its Python program
-link      the messages between them
+logs      keeps the shell's log files for the command's next job
+link      the messages between these processes
+
+A restart ends the worker and the program, which has the worker's mark. The others have the shell's mark, and stay:
+
+    fork server ── worker ── holder ── shell ─┬─ tee
+                                              └─ stand-in ── program
 """

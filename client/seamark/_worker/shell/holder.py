@@ -90,6 +90,8 @@ class ShellHolder:
         self._keeper_end: int | None = pidfd_open(self._keeper)
         self._shell_end: int | None = None
         self._output: int | None = None
+        self._sigterms, self._note_sigterm = os.pipe()
+        self._is_job_ending = False
 
     def serve(self) -> None:
         """Returns when the shell has exited, and all its output is in the log."""
@@ -104,6 +106,10 @@ class ShellHolder:
             if self._listener.fileno() in ready:
                 with contextlib.suppress(OSError):
                     self._links.add(HolderLink(self._listener.accept()[0]))
+            if self._sigterms in ready:
+                os.read(self._sigterms, PIPE_BYTES)
+                self._is_job_ending = True
+            self._give_turns()
             if self._keeper_end in ready:
                 self._keeper_end = None
             if self._keeper_end is None and self._worker is None:
@@ -115,7 +121,7 @@ class ShellHolder:
 
     def _wait(self) -> set[int]:
         events = select.poll()
-        for source in (self._listener, *self._links, self._keeper_end, self._shell_end, self._output):
+        for source in (self._listener, *self._links, self._sigterms, self._keeper_end, self._shell_end, self._output):
             if source is not None:
                 events.register(source, select.POLLIN)
         return {descriptor for descriptor, _ in events.poll()}
@@ -138,7 +144,6 @@ class ShellHolder:
                     self._end_program(link, message.status)
         except OSError:
             self._drop(link)
-        self._give_turns()
 
     def _drop(self, link: HolderLink) -> None:
         link.close()
@@ -171,8 +176,10 @@ class ShellHolder:
         os.set_blocking(self._output, False)
         self._shell_end = pidfd_open(shell.pid)
         # The shell's last words must reach the log. This comes after its start, or it would ignore them too.
-        for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2):
+        for number in (signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2):
             signal.signal(number, signal.SIG_IGN)
+        # The fork server sends it only at the job's end.
+        signal.signal(signal.SIGTERM, lambda *_: os.write(self._note_sigterm, b"1"))
         return shell
 
     def _copy_output(self) -> None:
@@ -199,11 +206,15 @@ class ShellHolder:
             self._worker = None
 
     def _give_turns(self) -> None:
-        # Without a mark, the worker has just ended.
-        if self._worker is None or not (mark := marks.mark_on(self._worker.pid)):
-            return
-        for link, program in self._programs.items():
-            if program.is_waiting:
+        waiting = {link: program for link, program in self._programs.items() if program.is_waiting}
+        for link, program in waiting.items():
+            if self._is_job_ending:
+                # No worker comes any more, and the shell may have a trap to run.
+                del self._programs[link]
+                with contextlib.suppress(OSError):
+                    link.send(None)
+            # Without a mark, the worker has just ended.
+            elif self._worker is not None and (mark := marks.mark_on(self._worker.pid)):
                 program.worker = self._worker.pid
                 program.is_waiting = False
                 program.trains = False

@@ -38,7 +38,7 @@ class EndWorker(NamedTuple):
 
 
 class ProgramBegan(NamedTuple):
-    """A stand-in's first message. The answer is a `ProgramTurn`, as soon as there is a worker."""
+    """A stand-in's first message. The answer is a `ProgramTurn` once there is a worker; None if the job ends."""
 
     can_restart: bool
 
@@ -139,9 +139,9 @@ def follow_worker() -> None:
     """Puts a program that the shell has started without a stand-in, as with ``python -I``, under the present worker."""
     if address := os.environ.pop(SHELL, ""):
         with contextlib.suppress(OSError, ValueError), contextlib.closing(HolderLink.connect(address)) as holder:
-            turn = holder.ask(ProgramBegan(can_restart=False))
-            turn.apply()
-            put_mark(os.getpid(), turn.mark)
+            if turn := holder.ask(ProgramBegan(can_restart=False)):
+                turn.apply()
+                put_mark(os.getpid(), turn.mark)
 
 
 def exit_as(status: int) -> NoReturn:

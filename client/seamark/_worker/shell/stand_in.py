@@ -33,6 +33,8 @@ def fork_program() -> None:
         turn = holder.ask(ProgramBegan(can_restart=offsets is not None))
     except OSError:
         return
+    if turn is None:
+        return
     os.environ[STAND_IN] = f"{os.getpid()} {address}"
     mask = signal.pthread_sigmask(signal.SIG_BLOCK, PASSED_ON)
     # SIGCHLD must not be ignored, and the worker sends the others only to a process with a handler.
@@ -56,15 +58,13 @@ def _fork_for_each_turn(holder: HolderLink, turn: ProgramTurn, offsets: dict[int
     at_start = launched.rank_sets()
     while child := _fork(turn.mark):
         status = _wait_for(child, turn.worker)
-        # At the job's end, no further turn comes.
-        signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
         try:
             turn = holder.ask(ProgramEnded(status))
         except OSError:
             exit_as(status)
         if turn is None:
             exit_as(status)
-        signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+        # These signals were meant for the program that has ended.
         while signal.sigtimedwait(PASSED_ON, 0):
             pass
         os.environ.clear()

@@ -13,10 +13,11 @@ import time
 from collections.abc import Mapping
 
 from seamark._base import marks
-from seamark._base.environment import ADDRESS, GENERATION, JOB, SHELL, VERIFY_RUN, WORKER
+from seamark._base.environment import ADDRESS, GENERATION, JOB, LOOPS_DIRECTORY, SHELL, VERIFY_RUN, WORKER
 from seamark._base.proc import catches
 from seamark._protocol.messages import RankLaunched
 from seamark._worker.connection.notices import hand_over
+from seamark._worker.shell import logs
 from seamark._worker.shell.link import USER_SIGNALS, EndWorker, HolderLink, RunShell, WorkerArrived
 
 KILL_TIMEOUT, KILL_PAUSE = 20.0, 0.02
@@ -83,6 +84,8 @@ def _new_holder(address: str, arrived: WorkerArrived, mark: int) -> HolderLink:
     end = time.monotonic() + KILL_TIMEOUT
     while marks.kill_marked(mark) and time.monotonic() < end:
         time.sleep(KILL_PAUSE)
+    if runs := arrived.environ.get(LOOPS_DIRECTORY):
+        logs.keep_unfinished(runs)
     with socket.socket(socket.AF_UNIX) as listener:
         listener.bind(f"\0{address}")
         listener.listen(socket.SOMAXCONN)

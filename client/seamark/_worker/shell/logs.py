@@ -1,0 +1,141 @@
+"""Keeps what a training has printed into a shell's log file, which ``>`` or ``tee`` empties in the command's next job.
+
+The run's directory says where the training's part of the file begins. That part is copied to the directory when the
+training ends, or else before the next job starts its shell. The training then prints it again, if the file has lost it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import glob
+import io
+import json
+import os
+import stat
+import sys
+import termios
+import time
+from pathlib import Path
+from typing import NamedTuple
+
+from seamark._base import files, marks
+from seamark._base.environment import STAND_IN
+
+PLACE, COPY = "shell-log.json", "shell-log.txt"
+"""The names in the run's directory. `PLACE` is removed once `COPY` is complete."""
+TEE_TIMEOUT, TEE_PAUSE = 2.0, 0.05
+"""The seconds to wait for ``tee`` to empty its pipe, and for it to write what it has read."""
+
+
+class ShellLog(NamedTuple):
+    """The file to which a shell sends a program's standard output, and its size when the program has begun."""
+
+    path: str
+    start: int
+
+    @classmethod
+    def find(cls) -> ShellLog | None:
+        """Returns the log of this process's program, if that writes to a file directly or through ``tee``."""
+        with contextlib.suppress(KeyError, OSError):
+            output = _output_of_program()
+            for link in _files_of_tee(output) if stat.S_ISFIFO(os.stat(output).st_mode) else [output]:
+                if stat.S_ISREG((status := os.stat(link)).st_mode) and status.st_nlink:
+                    return cls(os.readlink(link), status.st_size)
+        return None
+
+    def note_in(self, run: str) -> None:
+        """Records in a run's directory that its training writes to this log. An earlier attempt may have done so."""
+        with contextlib.suppress(OSError):
+            os.makedirs(run, exist_ok=True)
+            files.create(Path(run, PLACE), json.dumps(self).encode())
+
+    def restore_from(self, run: str) -> None:
+        """Prints the part that an earlier job has written again, unless the log still has it."""
+        with contextlib.suppress(OSError):
+            earlier = _read(os.path.join(run, COPY))
+            if earlier not in _read(self.path):
+                # Only through the shell's own descriptor does the later output come behind it.
+                with open(os.dup(1), "wb") as output:
+                    output.write(earlier)
+                files.write(Path(run, PLACE), json.dumps(self).encode())
+
+
+def can_repeat_output(run: str) -> bool:
+    """Whether the shell loses no output that it needs if the training in the directory ``run`` is left out."""
+    if STAND_IN not in os.environ:
+        return False
+    if ShellLog.find():
+        return os.path.exists(os.path.join(run, COPY))
+    with contextlib.suppress(OSError):
+        output = os.stat(_output_of_program())
+        # The holder leads the session, and reads the pipe to the job's log.
+        held = glob.glob(f"/proc/{os.getsid(_stand_in())}/fd/*")
+        return stat.S_ISCHR(output.st_mode) or any(_is_same(link, output) for link in held)
+    return False
+
+
+def keep_finished(run: str) -> None:
+    """Copies the part of a training that has ended, because the next training may write to the same file."""
+    if os.path.exists(os.path.join(run, PLACE)):
+        with contextlib.suppress(OSError, ValueError):
+            sys.stdout.flush()
+            _wait_for_tee()
+            _keep(run)
+            os.unlink(os.path.join(run, PLACE))
+
+
+def keep_unfinished(runs: str) -> None:
+    """Copies the parts of the interrupted trainings whose directories begin with ``runs``, before a shell starts."""
+    for place in glob.glob(f"{glob.escape(runs)}*/{PLACE}"):
+        with contextlib.suppress(OSError, ValueError):
+            _keep(os.path.dirname(place))
+
+
+def _keep(run: str) -> None:
+    path, start = json.loads(_read(os.path.join(run, PLACE)))
+    part = _read(path)[start:]
+    copy = Path(run, COPY)
+    # A job that has ended before it could restore the log has left less.
+    if not copy.exists() or len(part) >= copy.stat().st_size:
+        files.write(copy, part)
+
+
+def _stand_in() -> int:
+    return int(os.environ[STAND_IN].split()[0])
+
+
+def _output_of_program() -> str:
+    return f"/proc/{_stand_in()}/fd/1"
+
+
+def _files_of_tee(output: str) -> list[str]:
+    """Returns the links in /proc to the files of the ``tee`` that reads the pipe ``output``."""
+    pipe = os.stat(output)
+    for pid in marks.marked():
+        with contextlib.suppress(OSError):
+            if _is_same(f"/proc/{pid}/fd/0", pipe) and _read(f"/proc/{pid}/comm") == b"tee\n":
+                # Its standard output comes last, because that is usually the terminal.
+                numbers = sorted(map(int, os.listdir(f"/proc/{pid}/fd")), key=lambda number: (number < 3, number))
+                return [f"/proc/{pid}/fd/{number}" for number in numbers]
+    return []
+
+
+def _wait_for_tee() -> None:
+    if stat.S_ISFIFO(os.fstat(1).st_mode):
+        end = time.monotonic() + TEE_TIMEOUT
+        while any(fcntl.ioctl(1, termios.FIONREAD, bytes(4))) and time.monotonic() < end:
+            time.sleep(TEE_PAUSE)
+        time.sleep(TEE_PAUSE)
+
+
+def _is_same(link: str, status: os.stat_result) -> bool:
+    with contextlib.suppress(OSError):
+        return os.path.samestat(os.stat(link), status)
+    return False
+
+
+def _read(path: str) -> bytes:
+    # The hooks of --auto-resume would take a file that ``open`` reads for the script's.
+    with io.FileIO(path) as file:
+        return file.readall()

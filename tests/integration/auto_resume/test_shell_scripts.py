@@ -1,0 +1,169 @@
+"""A failure restarts the program that trains, and the shell script around it goes on."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import signal
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+import pytest
+
+from support.launchers import LAUNCHED
+from support.standalone import standalone, wait_for
+
+pytestmark = [pytest.mark.integration, pytest.mark.timeout(600)]
+
+PYTHON = shlex.quote(sys.executable)
+TRAIN = f"{PYTHON} {shlex.quote(str(LAUNCHED / 'printing.py'))}"
+JOINS = """
+import os, sys, time
+from seamark._worker.host import launched
+exec(os.environ.get("BEFORE", ""))
+launched.begin_training()
+with open("seen", "a") as seen:
+    print("set", launched.set_number(), "in generation", os.environ["SEAMARK_GENERATION"], file=seen)
+exec(sys.argv[1])
+"""
+RANK = f"{PYTHON} joins.py"
+DIES_ONCE = """'os.environ["SEAMARK_GENERATION"] == "0" and os.kill(os.getpid(), 9)'"""
+
+
+def job(home: Path, line: str, *options: str):
+    (out := home / "out").mkdir(exist_ok=True)
+    (out / "joins.py").write_text(JOINS)
+    more = {"script": "bash", "arguments": ("-c", line), "prefix": ("env", "-C", str(out)), "quiet": False}
+    return standalone(home, "--auto-resume", "--preload", "none", *options, "--", **more)
+
+
+def run_job(home: Path, line: str, *options: str, code: int = 0) -> str:
+    with job(home, line, *options) as run:
+        (run.out / "command.pid").write_text(str(run.process.pid))
+        assert run.finish(300) == code, run.text() + run.logs()
+        return run.text()
+
+
+def lines_of(home: Path, name: str) -> list[str]:
+    return (home / "out" / name).read_text().splitlines()
+
+
+def test_the_shell_runs_once_and_its_later_output_reaches_the_terminal(tmp_path: Path) -> None:
+    line = f"echo begin >> shell; {RANK} 0; {RANK} {DIES_ONCE} | cat; {RANK} 0; echo end | tee -a shell; exit 0"
+    assert "\nend\n" in run_job(tmp_path, line)
+    assert lines_of(tmp_path, "shell") == ["begin", "end"]
+    sets = [(1, 0), (2, 0), (2, 1), (3, 1)]
+    assert lines_of(tmp_path, "seen") == [f"set {number} in generation {generation}" for number, generation in sets]
+
+
+def test_a_restarted_program_that_fails_in_its_setup_is_not_passed_over(tmp_path: Path) -> None:
+    before = """BEFORE='assert os.environ["SEAMARK_GENERATION"] != "1"'"""
+    run_job(tmp_path, f"echo begin >> shell; {before} {RANK} {DIES_ONCE}; echo $? >> shell")
+    assert lines_of(tmp_path, "shell") == ["begin", "0"]
+    assert lines_of(tmp_path, "seen") == ["set 1 in generation 0", "set 1 in generation 2"]
+
+
+def test_a_file_on_standard_input_is_read_again(tmp_path: Path) -> None:
+    before = """BEFORE='print(input(), file=open("read", "a"), flush=True)'"""
+    run_job(tmp_path, f"echo word >> words; {before} {RANK} {DIES_ONCE} < words; true")
+    assert lines_of(tmp_path, "words") == ["word"]
+    assert lines_of(tmp_path, "read") == ["word", "word"]
+
+
+@pytest.mark.parametrize(
+    "before",
+    ["echo |", f"""{PYTHON} -c 'import subprocess; subprocess.Popen(["sleep", "600"])';"""],
+    ids=["pipe", "server"],
+)
+def test_the_whole_command_runs_again_if_its_program_can_not(tmp_path: Path, before: str) -> None:
+    run_job(tmp_path, f"echo begin >> shell; {before} {RANK} {DIES_ONCE}; echo end >> shell")
+    assert lines_of(tmp_path, "shell") == ["begin", "begin", "end"]
+
+
+def test_programs_that_do_not_train_end_as_under_a_plain_shell(tmp_path: Path) -> None:
+    waits = "import signal, sys, time; signal.signal(15, lambda *_: sys.exit(9)); open('ready', 'w'); time.sleep(600)"
+    line = f"""
+        {PYTHON} -c 'raise SystemExit(5)'; echo $? >> codes
+        {PYTHON} -c 'import os; os.kill(os.getpid(), 11)'; echo $? >> codes
+        echo word | {PYTHON} -c 'print(input().upper())' >> codes
+        for number in 15 9; do
+            {PYTHON} -c "{waits}" &
+            until [ -e ready ]; do sleep 0.05; done
+            rm ready; kill -$number $!; wait $!; echo $? >> codes
+        done
+        exit 7
+    """
+    assert "exited with code 7" in run_job(tmp_path, f"ulimit -c 0; {line}", "--max-restarts", "0", code=1)
+    subprocess.run(["bash", "-c", f"ulimit -c 0; {line}"], cwd=tmp_path, check=False)
+    assert lines_of(tmp_path, "codes") == (tmp_path / "codes").read_text().splitlines()
+
+
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM], ids=lambda number: number.name)
+def test_a_stop_reaches_the_rank_once_and_the_trap_of_the_shell(tmp_path: Path, number: signal.Signals) -> None:
+    handler = 'lambda *_: (print("got it", file=open("got", "a"), flush=True), time.sleep(1), sys.exit(1))'
+    before = f"BEFORE='import signal; signal.signal({number.value}, {handler})'"
+    trap = "trap " + shlex.quote(f"sleep 0.5 && {PYTHON} -c 'print(\"done\")' > trapped; exit 1") + " INT TERM"
+    with job(tmp_path, f"{trap}; {before} {RANK} 'time.sleep(600)'; sleep 600") as run:
+        wait_for("the rank", (run.out / "seen").exists)
+        run.process.send_signal(number)
+        assert run.finish() == 128 + number, run.text()
+    assert lines_of(tmp_path, "got") == ["got it"]
+    assert lines_of(tmp_path, "trapped") == ["done"]
+
+
+def test_a_program_in_the_background_is_restarted_and_does_not_delay_the_end(tmp_path: Path) -> None:
+    serves = "import time; print(1, file=open('served', 'a'), flush=True); time.sleep(600)"
+    waits = "until [ $(cat served | wc -l) = {} ]; do sleep 0.05; done"
+    line = f'{PYTHON} -c "{serves}" & {waits.format(1)}; {RANK} {DIES_ONCE}; {waits.format(2)}; touch ended'
+    run_job(tmp_path, line)
+    assert time.time() - (tmp_path / "out/ended").stat().st_mtime < 5
+
+
+def test_nothing_of_the_shell_is_left_if_its_fork_server_is_killed(tmp_path: Path) -> None:
+    with job(tmp_path, f"sleep 600 & {RANK} 'time.sleep(600)' | cat") as run:
+        wait_for("the rank", (run.out / "seen").exists)
+        os.kill(run.keeper().pid, signal.SIGKILL)
+        run.process.terminate()
+        assert run.finish() == 143, run.text()
+
+
+TORCHRUN = f"{PYTHON} -m torch.distributed.run --standalone --local-addr 127.0.0.1 --nproc-per-node 2"
+
+
+def steps_in(home: Path, name: str) -> list[str]:
+    """A log's lines, of which a resume may have repeated one."""
+    lines = lines_of(home, name)
+    assert len(lines) <= len(set(lines)) + 2, lines
+    return list(dict.fromkeys(lines))
+
+
+def test_a_later_job_leaves_out_a_finished_training_and_restores_the_logs(tmp_path: Path) -> None:
+    line = f"{TRAIN} first SIGKILL | tee first.log; {TRAIN} second SIGTERM > second.log"
+    run_job(tmp_path, line, code=143)
+    weights = (tmp_path / "out/first.pt").read_bytes()
+    assert "has finished training 1 of this command, which is left out" in " ".join(run_job(tmp_path, line).split())
+    assert (tmp_path / "out/first.pt").read_bytes() == weights
+    assert lines_of(tmp_path, "results") == ["first", "second"]
+    for name in ("first", "second"):
+        assert steps_in(tmp_path, f"{name}.log") == [f"{name} {step}" for step in range(10)]
+    assert not list(tmp_path.rglob("_seamark*"))
+
+
+def test_a_finished_training_whose_file_the_shell_removes_is_not_left_out(tmp_path: Path) -> None:
+    line = f"rm -f only.pt; {TRAIN} only; test -e succeeds"
+    run_job(tmp_path, line, "--max-restarts", "0", code=1)
+    (tmp_path / "out/succeeds").touch()
+    assert "left out" not in run_job(tmp_path, line)
+    assert (tmp_path / "out/only.pt").exists()
+
+
+def test_all_ranks_of_a_launcher_leave_out_a_finished_training(tmp_path: Path) -> None:
+    script = shlex.quote(str(LAUNCHED / "printing.py"))
+    line = f"{TORCHRUN} {script} first && {TRAIN} second SIGTERM"
+    run_job(tmp_path, line, code=143)
+    terminal = " ".join(run_job(tmp_path, line).split())
+    assert "first 0" not in terminal
+    assert "second 0" not in terminal
+    assert lines_of(tmp_path, "results") == ["first", "second"]
