@@ -447,10 +447,10 @@ class DiskStorage(Storage):
                         )
             except (CheckpointError, OSError) as error:
                 why = self._last[1] or text_of(error)
-        error = next(filter(None, gather(why)), "")
-        if not error:
+        why = next(filter(None, gather(why)), "")
+        if not why:
             self._tidy_after(step)
-        return error
+        return why
 
     # --- the parts -----------------------------------------------------------------------------------------
 
