@@ -219,7 +219,7 @@ def _candidate(run: str, abandoned: str) -> _Candidate:
     events = read_events(run)
     dead_ends = dead_ends_in(events)
     trainings = {each.number: each for each in only(TrainingStarted, events)}
-    loops = []
+    loops: list[tuple[TrainingStarted, dict[int, str]]] = []
     for number, training in sorted(trainings.items()):
         state = _state_of(run, training, events)
         if abandoned and (steps := _steps_in([f"{state}/{abandoned}"], dead_ends)):
