@@ -133,12 +133,6 @@ class ListName(NamedTuple):
         return f"list-{self.serial:06d}.of-{self.hosts}.training-{self.training}.step-{self.step}"
 
 
-def list_for(names: Iterable[ListName], moment: Moment | None) -> ListName | None:
-    """Chooses the list of the checkpoint at ``moment``, or else the last one before it. None chooses the newest."""
-    earlier = (name for name in names if moment is None or name.moment <= moment)
-    return max(earlier, key=lambda name: (name.moment == moment, name.serial), default=None)
-
-
 def digest_of(data: bytes | bytearray | memoryview) -> str:
     """Returns the name of a chunk."""
     return xxhash.xxh3_128_hexdigest(data)
@@ -261,11 +255,3 @@ def shelves_of(directory: str, patience: float | None = None) -> list[Shelf]:
     """Returns the shelves of all hosts that have stored outputs of the run in ``directory``."""
     found = map(HOST.fullmatch, any_store(f"{directory}/{OUTPUTS}", patience).listing().folders)
     return [Shelf(directory, host, patience) for host in sorted(int(each[1]) for each in found if each)]
-
-
-def lists_for(directory: str, moment: Moment | None) -> dict[int, ListName | None]:
-    """Chooses the list of each host that the job had at ``moment``, as `list_for` does; None if a host has none."""
-    chosen = {shelf.host: name for shelf in shelves_of(directory) if (name := list_for(shelf.names(), moment))}
-    # An earlier job may have had more hosts, whose outputs the others have taken over since.
-    hosts = max(chosen.values(), key=lambda name: name.moment).hosts if chosen else 1
-    return {host: chosen.get(host) for host in range(hosts)}

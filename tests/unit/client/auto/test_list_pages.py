@@ -6,6 +6,7 @@ import zlib
 
 import pytest
 
+from seamark._auto.sync import lists
 from seamark._auto.sync.lists import DATA, ListName, OutputEntry, OutputList, Shelf, digest_of, encoded
 from seamark._objects.chunks import DamagedObject
 from seamark._objects.store import StoreError
@@ -72,3 +73,29 @@ def test_a_damaged_page_damages_its_list_until_it_is_sent_again(shelf, content):
         shelf.read(FIRST)
     shelf.write(SECOND, outputs)
     assert shelf.is_intact()
+
+
+def test_a_checkpoint_sends_no_stored_page_and_keeps_no_unused_one(machine, sent, monkeypatch):
+    monkeypatch.setattr(lists, "SHORTEST_PAGE", 4)
+    first = machine("a")
+    first.make("out")
+    first.write("out/0")
+    paths = [first.drop(f"out/{number}") for number in range(1, 100)]
+    first.checkpoint(1)
+    sent.clear()
+    first.checkpoint(2)
+    assert not [key for key, _ in sent if key.startswith(DATA)]
+    second = machine("b").resume(2)
+    assert second.files() == first.files()
+    second.checkpoint(3)
+    sent.clear()
+    second.checkpoint(4)
+    assert not [key for key, _ in sent if key.startswith(DATA)]
+    shelf = Shelf(str(first.run), 0)
+    assert len(shelf.chunks()) > 5
+    for path in paths:
+        (second.home / "out" / path.name).unlink()
+    for marker in first.run.glob("loop-1/step_*"):
+        marker.unlink()
+    second.checkpoint(5)
+    assert shelf.chunks() == {digest_of(b"data")}
