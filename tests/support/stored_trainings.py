@@ -18,6 +18,7 @@ import shutil
 import signal
 import sys
 import zipfile
+import zlib
 from collections.abc import Iterable
 from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
@@ -98,8 +99,21 @@ def check_stored_training(home: Path, version: str, kind: str, *, as_parent: boo
             # Since 0.6.0, a bucket also gives back the file that counts the steps.
             has_outputs = any((stored / kind).glob("*/outputs"))
             assert 0 < steps_made(home) == STEPS - (0 if has_outputs else expected["steps_made"]), run.text()
+            if has_outputs:
+                assert [(home / f"steps-{rank}").read_text() for rank in (0, 1)] == ["step\n" * STEPS] * 2, run.text()
     # The last bits differ between processors and versions of torch.
     assert weights(home) == pytest.approx(expected["final_weights"], abs=1e-5)
+
+
+def stored_files(bucket: Path) -> dict[str, bytes]:
+    """The files in the newest list of a copy of a bucket, read without Seamark's own code."""
+    newest = max(bucket.glob("*/outputs/host-0/list-*"))
+    files = {}
+    for path, (kind, _, _, _, chunks, *_) in json.loads(zlib.decompress(newest.read_bytes()))["entries"].items():
+        if kind == "file":
+            contents = ((newest.parent / "data" / chunk).read_bytes() for chunk in chunks)
+            files[path.removeprefix("./")] = b"".join(contents)
+    return files
 
 
 def check_stored_outputs(home: Path, version: str) -> None:
@@ -117,6 +131,10 @@ def check_stored_outputs(home: Path, version: str) -> None:
     assert "RESULT 20 lines, 5 files, sum 6.113" in run.logs()
     rows = (home / "out/log.csv").read_text().splitlines()
     assert [int(row.split(",")[0]) for row in rows] == list(range(20))
+    files = stored_files(stored / "bucket-with-outputs")
+    assert files.keys() == {"half", "out/log.csv", "out/epoch-0.pt", "out/epoch-1.pt"}
+    assert (home / "out/log.csv").read_bytes().startswith(files.pop("out/log.csv"))
+    assert {path: (home / path).read_bytes() for path in files} == files
 
 
 def store(version: str, kind: str, place: Path) -> None:
