@@ -48,7 +48,7 @@ def note_done(record: RunRecord, command: int) -> None:
     """Records the outputs of a script that has ended. A script with too many of them is never left out."""
     written = [each for each in only(Wrote, record.read()) if each.rank == record.rank]
     paths = [record.absolute(each.path) for each in written if each.is_new or each.kind != "directory"]
-    files = {}
+    files: dict[str, tuple[int, int]] = {}
     try:
         for path in _files_in(paths):
             if len(files) == MOST_FILES:

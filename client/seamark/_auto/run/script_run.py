@@ -39,7 +39,6 @@ from seamark._auto.record.restarts import UNPROTECTED, UnprotectedRestart
 from seamark._auto.record.stored_records import has_peers
 from seamark._auto.run import done_scripts
 from seamark._auto.run.ending import Ending
-from seamark._auto.run.finishing import RANKS as RANKS
 from seamark._auto.run.finishing import Finishing, present_notes, remove_links
 from seamark._auto.sync.from_parent import restore_outputs_of
 from seamark._auto.sync.of_run import TRAVELS, Travel
