@@ -12,5 +12,5 @@ and ``bad_steps`` keeps NaN out of snapshots. ``anchors`` keeps one from the sta
 ``intervals`` computes the snapshot interval, ``pacing`` converts it to steps, and ``step_clock`` supplies timings to
 both. ``stalls`` detects ranks whose loops differ in length. ``trainings`` identifies which run of a job a call refers
 to. ``script_saves`` removes checkpoints when the script needs their room. ``final_state`` writes what stays of a
-finished run. ``whole_shares`` finds complete checkpoints before torch is imported.
+finished run. ``pruning`` deletes its other checkpoints, and ``whole_shares`` finds complete ones, both without torch.
 """

@@ -9,5 +9,6 @@ stored_records  keeps that history in a bucket
 directory       finds, locks and removes the directory that holds the record
 finished        marks a finished run that stays, and chooses the directory of the next
 restarts        finds the outputs into which a training without snapshots must not be restarted
+outside         follows folders such as ../logs when a project is moved or copied
 parent          finds the run from which ``--resume-from`` starts
 """

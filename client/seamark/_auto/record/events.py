@@ -12,7 +12,6 @@ import os
 import secrets
 import threading
 import time
-import zlib
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, Literal
@@ -22,6 +21,7 @@ import msgspec
 from seamark._auto.phases import is_loop
 from seamark._auto.record import names, stored_records
 from seamark._auto.record.fingerprint import RunFingerprint
+from seamark._auto.record.lines import line_of, texts_in
 from seamark._auto.record.stored_records import RecordUploader
 from seamark._base.aborts import RunRefused
 from seamark._base.environment import AUTO_RESUME, GENERATION, JOB
@@ -227,7 +227,7 @@ class RunRecord:
     def append(self, events: list[Event]) -> None:
         """Appends events as they are. The next `add` or `flush` writes them to the record's directories."""
         texts = (json.dumps(msgspec.to_builtins(event), separators=(",", ":")).encode() for event in events)
-        lines = b"".join(b"[%d,%s]\n" % (zlib.crc32(text), text) for text in texts)
+        lines = b"".join(map(line_of, texts))
         with contextlib.suppress(OSError), self.locked():
             (self.area.append if self.area else self._without_area.extend)(lines)
 
@@ -304,13 +304,9 @@ class RunRecord:
         return self._uploaders[key]
 
     def _take(self, name: str, data: bytes) -> None:
-        # A last line without an end is being written, or was cut off by a power loss.
-        for line in data.split(b"\n")[:-1]:
-            checksum, _, text = line.rstrip()[1:-1].partition(b",")
-            if checksum != b"%d" % zlib.crc32(text):
-                raise ValueError("a line has the wrong checksum")
+        for text, size in texts_in(data):
             self._events.append(msgspec.convert(json.loads(text), _ANY_EVENT))
-            self._read_up_to[name] = self._read_up_to.get(name, 0) + len(line) + 1
+            self._read_up_to[name] = self._read_up_to.get(name, 0) + size
 
     def _of_host(self, start: int) -> bytes:
         return self.area.read_appended(start) if self.area else bytes(self._without_area[start:])

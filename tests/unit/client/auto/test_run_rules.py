@@ -46,7 +46,7 @@ def test_the_fingerprint_has_no_secrets_and_nothing_of_the_job():
     assert list(sources.variables()) == ["SEED"]
 
 
-def test_a_record_survives_a_cut_last_line_but_no_other_damage(tmp_path):
+def test_a_record_survives_a_cut_last_line_and_one_wrong_byte_but_no_other_damage(tmp_path):
     (record := RunRecord({})).places.append(str(tmp_path))
     for name in ("caf\udce9", "second"):
         record.add(Note(name))
@@ -54,6 +54,8 @@ def test_a_record_survives_a_cut_last_line_but_no_other_damage(tmp_path):
     file.write_bytes(file.read_bytes()[:-5])
     assert [note.name for note in read_events(str(tmp_path))] == ["caf\udce9"]
     file.write_bytes(file.read_bytes().replace(b"caf", b"cat"))
+    assert [note.name for note in read_events(str(tmp_path))] == ["caf\udce9"]
+    file.write_bytes(file.read_bytes().replace(b"cat", b"dog"))
     with pytest.raises(DamagedRecord, match="--from-scratch"):
         read_events(str(tmp_path))
 
