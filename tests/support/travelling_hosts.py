@@ -12,7 +12,7 @@ from seamark._auto.sync.choice import last_step_with_files
 from seamark._auto.sync.ledger import Ledger, Mark
 from seamark._auto.sync.of_run import knowledge_in
 from seamark._auto.sync.order import OutputOrder
-from seamark._auto.sync.whereabouts import Whereabouts
+from seamark._auto.sync.whereabouts import FileWhereabouts
 from seamark._objects.mount import Mount
 from seamark._worker.host.host_memory import HostMemory
 from support.standalone import wait_for
@@ -36,7 +36,7 @@ class TravellingHost:
         self.record.job = f"job {self.order.job_checksum or self.memory.id}"
         earlier = self.record.read()
         knowledge = knowledge_in(earlier, self.record)
-        self.whereabouts = Whereabouts(self.record, earlier, self.order, self.order.host, None)
+        self.whereabouts = FileWhereabouts(self.record, earlier, self.order, self.order.host, None)
         self.tails = []
         self.arrival = arrival.Arrival(
             self.ledger, str(run), str(home), knowledge, self.order.included, self.tails.extend, self.order.job_checksum

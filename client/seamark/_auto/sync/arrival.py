@@ -18,7 +18,7 @@ from seamark._auto.sync.ledger import Holdings, Ledger, Restored
 from seamark._auto.sync.lists import ListName, Moment, OutputEntry, OutputList, Shelf
 from seamark._auto.sync.places import is_forbidden, may_hold_outputs
 from seamark._auto.sync.restoring import FileKnowledge, Restorer
-from seamark._auto.sync.whereabouts import Whereabouts
+from seamark._auto.sync.whereabouts import FileWhereabouts
 from seamark._base.job_settings import ACCEPT_DIFFERENCE
 from seamark._base.shown_paths import shown_path
 from seamark._checkpoint_files.saving import writing
@@ -79,7 +79,7 @@ class Arrival:
 
     # --- restoring -----------------------------------------------------------------------------------------
 
-    def restore(self, states: Sequence[str], named: Collection[str], whereabouts: Whereabouts) -> None:
+    def restore(self, states: Sequence[str], named: Collection[str], whereabouts: FileWhereabouts) -> None:
         """Restores the outputs, unless another process of this host has. Raises an OSError if a store or a disk fails.
 
         Args:

@@ -27,7 +27,7 @@ from seamark._auto.sync.lists import Moment
 from seamark._auto.sync.order import OutputOrder
 from seamark._auto.sync.restoring import FileKnowledge
 from seamark._auto.sync.sending import Sender
-from seamark._auto.sync.whereabouts import Whereabouts
+from seamark._auto.sync.whereabouts import FileWhereabouts
 from seamark._base.environment import AUTO_RESUME, JOB_FILES, LOOPS_DIRECTORY
 from seamark._base.job_settings import COPY_OUTPUTS, EXCLUDE_OUTPUTS, INCLUDE_OUTPUTS
 from seamark._base.urls import is_url
@@ -107,7 +107,7 @@ class Travel:
             order.directory = directory
             host, hosts = own_place(os.environ)
             ranks = _ranks_of_host() if hosts > 1 else None
-            self._arrival.restore(states, named, Whereabouts(self._record, earlier, order, host, ranks))
+            self._arrival.restore(states, named, FileWhereabouts(self._record, earlier, order, host, ranks))
 
     def step_of_files(self, training: int) -> int | None:
         """Returns the last step of a training loop for which this host has the files; None if it has those of all."""

@@ -25,7 +25,7 @@ MOVED = "outputs have moved"
 """The name of the `Note` whose value is the index of a host that has got another disk."""
 
 
-class Whereabouts:
+class FileWhereabouts:
     """What the ``earlier`` events of a run say about the travelling files of the host with the index ``host``.
 
     Args:
