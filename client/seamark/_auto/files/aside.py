@@ -21,7 +21,7 @@ from pathlib import Path
 
 import msgspec
 
-from seamark._auto.files.ranges import Span
+from seamark._auto.files.ranges import ByteSpan
 from seamark._auto.record.events import RunRecord
 from seamark._auto.record.names import DIRECTORY, checksum
 from seamark._auto.record.pieces import IN_RUN, Piece, described_in, name_beside
@@ -90,13 +90,17 @@ class Aside:
 
         The bytes behind ``repeated_from`` are not kept, because code that has run again has written them twice.
         """
-        return self.cut_out(path, [Span(start, end)], repeated_from=repeated_from)
+        return self.cut_out(path, [ByteSpan(start, end)], repeated_from=repeated_from)
 
-    def cut_out(self, path: str, spans: Sequence[Span], *, repeated_from: int | None, is_proven: bool = False) -> int:
+    def cut_out(
+        self, path: str, spans: Sequence[ByteSpan], *, repeated_from: int | None, is_proven: bool = False
+    ) -> int:
         """Like `cut`, for several ascending spans. If they are proven to be the run's, no other writer is suspected."""
         self.before_change(path)
         with io.FileIO(path, "r+") as file:
-            taken = spans if repeated_from is None else [Span(start, min(end, repeated_from)) for start, end in spans]
+            taken = (
+                spans if repeated_from is None else [ByteSpan(start, min(end, repeated_from)) for start, end in spans]
+            )
             if any(start < end for start, end in taken):
                 piece = self._new_piece(path, start=spans[0].start)
                 piece.is_foreign &= not is_proven
@@ -105,7 +109,7 @@ class Aside:
                 self._describe(piece)
                 self._cuts.setdefault(path, []).append(piece)
             size = spans[0].start
-            for block in _blocks(file.fileno(), (Span(one.end, other.start) for one, other in pairwise(spans))):
+            for block in _blocks(file.fileno(), (ByteSpan(one.end, other.start) for one, other in pairwise(spans))):
                 size += os.pwrite(file.fileno(), block, size)
             # Another job may append meanwhile.
             file.seek(spans[-1].end)
@@ -260,7 +264,7 @@ class Aside:
         return max(own, 0) + sum(each.st_size for each in others if each.st_mtime >= piece.at - 1)
 
 
-def _blocks(descriptor: int, spans: Iterable[Span]) -> Iterator[bytes]:
+def _blocks(descriptor: int, spans: Iterable[ByteSpan]) -> Iterator[bytes]:
     for start, end in spans:
         for at in range(start, end, BLOCK):
             yield os.pread(descriptor, min(BLOCK, end - at), at)

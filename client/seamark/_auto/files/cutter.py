@@ -17,10 +17,10 @@ from seamark._auto.files.journal import CLOCK_SLACK
 from seamark._auto.files.ranges import (
     START,
     AppendedRange,
+    ByteSpan,
     Content,
     LogCut,
     LogPoint,
-    Span,
     moved_by,
     plan_cut,
     shape_of,
@@ -141,7 +141,7 @@ class LogCutter:
         self, path: str, point: LogPoint, end: int, repeated_from: int | None, *, until: float | None = None
     ) -> None:
         """Takes out the bytes from ``point`` to the offset ``end``, whoever has written them."""
-        spans = [Span(point.size or 0, end)]
+        spans = [ByteSpan(point.size or 0, end)]
         with self._appends.locked():
             everyone = self._appends.of(path)
             inside = [each for each in everyone if each.size and each.offset < end and each.at <= (until or math.inf)]

@@ -22,7 +22,7 @@ NUMBERS = re.compile(rb"-?\d[-+.e\d]*")
 type Content = bytes | mmap.mmap
 
 
-class Span(NamedTuple):
+class ByteSpan(NamedTuple):
     """The bytes of a file from ``start`` up to ``end``."""
 
     start: int
@@ -106,7 +106,7 @@ class LogCut(NamedTuple):
         has_earlier: whether the file has the last range before the point, if there is one.
     """
 
-    spans: list[Span]
+    spans: list[ByteSpan]
     changed: list[AppendedRange]
     has_earlier: bool
 
@@ -123,7 +123,7 @@ def plan_cut(
     """
     earlier = [each for each in ranges if each.at <= point.at]
     later = [each for each in ranges if each.at > point.at]
-    spans: list[Span] = []
+    spans: list[ByteSpan] = []
     changed: list[AppendedRange] = []
     has_earlier = True
     cursor = later[0].offset if later and not earlier else None
@@ -146,13 +146,13 @@ def plan_cut(
             first = min(max(found.start + _bytes_before(each, point), floor), found.end)
             kept = content[found.start : first]
             if first < found.end:
-                spans.append(Span(first, found.end))
+                spans.append(ByteSpan(first, found.end))
         emptied = each._replace(size=0, crc=0, head=b"")
         changed.append(emptied.extended(kept, max(each.at, point.at)))
     return LogCut(_joined(spans), changed, has_earlier)
 
 
-def moved_by(spans: Sequence[Span], content: Content, ranges: Sequence[AppendedRange]) -> list[AppendedRange]:
+def moved_by(spans: Sequence[ByteSpan], content: Content, ranges: Sequence[AppendedRange]) -> list[AppendedRange]:
     """Returns the new versions of those of ``ranges`` that move if ``spans`` are taken out of ``content``."""
     moved = []
     distance = 0
@@ -189,33 +189,33 @@ def _size_at(content: Content, appended: AppendedRange, offset: int) -> int:
     return 0
 
 
-def _at_offset(content: Content, appended: AppendedRange, old_size: int) -> Span | None:
+def _at_offset(content: Content, appended: AppendedRange, old_size: int) -> ByteSpan | None:
     offset = appended.offset
     if size := _size_at(content, appended, offset):
-        return Span(offset, offset + size)
+        return ByteSpan(offset, offset + size)
     # A stored copy or a power loss may end the file within the range.
     end = min(old_size, len(content))
     head = content[offset : min(end, offset + len(appended.head))]
     is_cut_off = end < offset + appended.size or (end == offset + appended.size and not appended.has_proof)
-    return Span(offset, end) if offset < end and is_cut_off and appended.head.startswith(head) else None
+    return ByteSpan(offset, end) if offset < end and is_cut_off and appended.head.startswith(head) else None
 
 
-def _search(content: Content, appended: AppendedRange, lowest: int) -> Span | None:
+def _search(content: Content, appended: AppendedRange, lowest: int) -> ByteSpan | None:
     """Finds a range that an edit has moved. It must begin a line, or it might be the end of another one."""
     offset = content.find(appended.head, lowest) if appended.has_proof else -1
     while offset >= 0:
         begins_line = not offset or content[offset - 1 : offset] == b"\n"
         if begins_line and _size_at(content, appended, offset) == appended.size:
-            return Span(offset, offset + appended.size)
+            return ByteSpan(offset, offset + appended.size)
         offset = content.find(appended.head, offset + 1)
     return None
 
 
-def _joined(spans: list[Span]) -> list[Span]:
-    joined: list[Span] = []
+def _joined(spans: list[ByteSpan]) -> list[ByteSpan]:
+    joined: list[ByteSpan] = []
     for span in sorted(spans):
         if joined and span.start <= joined[-1].end:
-            joined[-1] = Span(joined[-1].start, max(joined[-1].end, span.end))
+            joined[-1] = ByteSpan(joined[-1].start, max(joined[-1].end, span.end))
         else:
             joined.append(span)
     return joined
