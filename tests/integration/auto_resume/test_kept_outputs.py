@@ -4,6 +4,7 @@ import contextlib
 import gzip
 import json
 import sqlite3
+import zipfile
 
 import pytest
 
@@ -245,3 +246,44 @@ def test_later_files_stay_hidden_after_a_snapshot_among_the_repeated_steps(trial
     assert trial(out := tmp_path / "run", script, kill_at=33, rare=True) == KILLED
     assert [trial(out, script, kill_at=7), trial(out, script)] == [KILLED, 0]
     assert tree(out) == tree(plain)
+
+
+REOPENED = {
+    "gzip": (
+        "with gzip.open('a', 'at') as file: print(n, file=file)",
+        lambda path: gzip.decompress(path.read_bytes()).split(),
+    ),
+    "zip": (
+        "with zipfile.ZipFile('a', 'a') as file: file.writestr(str(n), '')",
+        lambda path: zipfile.ZipFile(path).namelist(),
+    ),
+    "json": (
+        "Path('a').write_text(json.dumps([*(json.loads(Path('a').read_text()) if os.path.exists('a') else ()), n]))",
+        lambda path: json.loads(path.read_text()),
+    ),
+}
+
+
+def write_reopened(script, kind):
+    write(
+        script, f"import gzip, zipfile\ndef add(n):\n    {REOPENED[kind][0]}", step=f"add(4 * epoch + step); {MOMENT}"
+    )
+
+
+@pytest.mark.parametrize("room", [{}, {"SEAMARK_SNAPSHOT_MEGABYTES": "0"}], ids=["from a snapshot", "from step 0"])
+@pytest.mark.parametrize("kind", REOPENED)
+def test_a_reopened_file_in_the_working_directory_has_each_step_once(trial, tmp_path, script, kind, room):
+    write_reopened(script, kind)
+    out = tmp_path / "run"
+    assert [trial(out, script, kill_at=moment, variables=room) for moment in (18, 9, 0)] == [KILLED, KILLED, 0]
+    assert list(map(int, REOPENED[kind][1](out / "a"))) == list(range(12)), read(out)
+    assert not list(out.glob("a.*"))
+
+
+def test_a_reopened_file_keeps_the_rows_of_another_job(trial, tmp_path, script):
+    write_reopened(script, "json")
+    out = tmp_path / "run"
+    assert trial(out, script, kill_at=18) == KILLED
+    (out / "a").write_text(json.dumps([*json.loads(read(out, "a")), 99]))
+    assert [trial(out, script, kill_at=9), trial(out, script)] == [KILLED, 0]
+    assert 99 in json.loads(read(out, "a"))

@@ -81,6 +81,13 @@ class Appends:
             self._store(slot, _packed(appended._replace(size=appended.sure_size, crc=appended.sure_crc), self._now()))
         self.before_write(path, offset, data)
 
+    def store_value(self, name: str, value: bytes) -> None:
+        """Stores a few bytes as the ``head`` of a range. They replace this process's last ones, until `end_range`."""
+        now = self._now()
+        slot, stored = self._growing.get(name) or (self._new_slot(), AppendedRange(self.key_of(name), os.getpid(), now))
+        self._growing[name] = slot, stored
+        self._store(slot, _packed(stored.extended(value, now), now))
+
     def end_of(self, path: str) -> int | None:
         """Returns the offset behind this process's last write to a file, or None after `end_range`."""
         _, appended = self._growing.get(path) or (0, None)

@@ -247,6 +247,7 @@ def _open(run: ScriptRun, original: Original, file: Any, mode: Any = "r", *more:
             outputs.note_sighting(writing.path, "appended" if "a" in mode else "wrote")
             if writing.may_be_log:
                 outputs.logs.add_file(writing.path, writing.mode, opened, is_new=is_new)
+            outputs.writers.updates.after_open(writing.path, opened)
             return opened
         outputs.writers.ignore(file)
         note_unwatched(run, file)
@@ -255,6 +256,9 @@ def _open(run: ScriptRun, original: Original, file: Any, mode: Any = "r", *more:
         if _last_part(file) in outputs.own_names and (path := path_of_script(run, file)):
             outputs.seals.before_write(path)
             outputs.writers.before_update(path, "reopened", empties=False)
+            opened = original(file, mode, *more, **named)
+            outputs.writers.updates.after_open(path, opened)
+            return opened
     elif run.position.phase in IN_LOOP:
         if _last_part(file) in outputs.own_names:
             _before_step_reads(outputs, path_of_script(run, file))

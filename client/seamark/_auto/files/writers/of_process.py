@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING
 
 from seamark._auto.files.aside import EVENTS, Aside
 from seamark._auto.files.journal import NO_OUTPUT, OF_COMPILED_CODE, Journal, ancestors
+from seamark._auto.files.writers.last_versions import LastVersions
 from seamark._auto.files.writers.open_files import mapped_for_writing, open_for_writing
 from seamark._auto.files.writers.rewrites import Rewrites
 from seamark._auto.files.writers.streams import Streams
@@ -53,7 +54,8 @@ class Writers:
     ) -> None:
         self._record, self._journal, self._aside, self._is_log = record, journal, aside, is_log
         self._of_streams, self._of_updates = Writings(record, earlier, "stream"), Writings(record, earlier, "update")
-        self.streams, self.updates = Streams(self._of_streams, aside), FileUpdates(self._of_updates, aside)
+        self.streams = Streams(self._of_streams, aside)
+        self.updates = FileUpdates(self._of_updates, aside, LastVersions(record, earlier))
         self.rewrites = Rewrites(aside)
         self._of_threads = set[str]()
         """The files that other threads than the one that trains have opened. They are work in progress, not streams."""

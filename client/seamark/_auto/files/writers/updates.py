@@ -2,8 +2,9 @@
 
 These are memory-mapped arrays, SQLite databases, and files that steps reopen to read and to write. Their bytes are all
 of their state, so snapshots include the small ones. Other jobs may write to the same file, as to a sweep's database.
-So Seamark restores only the run's *own* files: those in a directory that it created, and those that it empties or
-removes in its setup. It names the others, unless ``SEAMARK_OWN_FILES`` says that no other job writes them.
+So Seamark restores only the run's *own* files: those in a directory that it created, those that it empties or
+removes in its setup, and those that `LastVersions` vouches for. It names the others, unless ``SEAMARK_OWN_FILES`` says
+that no other job writes them.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from typing import Literal
 
 from seamark._auto.files.aside import Aside, fill_from
 from seamark._auto.files.writers import databases
+from seamark._auto.files.writers.last_versions import LastVersions
 from seamark._auto.files.writers.writings import Writings
 from seamark._auto.record import names
 from seamark._auto.record.pieces import Piece
@@ -52,13 +54,17 @@ class _UpdatedFile:
 class FileUpdates:
     """Follows the files that this process changes in place."""
 
-    def __init__(self, writings: Writings, aside: Aside) -> None:
+    def __init__(self, writings: Writings, aside: Aside, versions: LastVersions) -> None:
         self._writings, self._aside = writings, aside
+        self._versions = versions
         self._files: dict[str, _UpdatedFile] = {}
         self._owns_new = OWN_FILES.read()
         self._new = {path for path, each in writings.earlier.items() if each.is_new}
         self._own = {path for path, each in writings.earlier.items() if each.is_own}
         self._own = (self._own | self._new if self._owns_new else self._own) - writings.shared
+        self._unshared = set(filter(versions.has_only_own_writes, self._new - self._own - writings.shared))
+        """The files that are the run's own so far. Each attempt checks that again."""
+        self._own |= self._unshared
         self._changed_at = {path: _version(path)[1] for path in writings.earlier}
         self._told: set[int] = set()
 
@@ -67,7 +73,8 @@ class FileUpdates:
         if (is_new or not os.path.lexists(path)) and len(self._new) < MOST_NEW:
             self._new.add(path)
             is_own |= self._owns_new
-        self._files[path] = file = self._files.pop(path, None) or _UpdatedFile(access, is_own or path in self._own)
+        self._versions.before_open(path)
+        self._files[path] = file = self._files.pop(path, None) or _UpdatedFile(access, is_own or self._stays_own(path))
         if access == "mapped":
             # A resume has restored the file without knowing how the script opens it.
             file.access = access
@@ -76,6 +83,11 @@ class FileUpdates:
             self._record(path, reopens_in)
         if len(self._files) > MOST_FILES:
             del self._files[next(iter(self._files))]
+
+    def after_open(self, path: str, file: object) -> None:
+        """Follows the writes to a file that the run has created, and that other jobs could write too."""
+        if path in self._new and (known := self._files.get(path)) and not known.is_own:
+            self._versions.follow(path, file)
 
     def has(self, path: str) -> bool:
         """Whether `before_open` has been called for a file that still matters."""
@@ -145,13 +157,15 @@ class FileUpdates:
         for path, each in self._writings.of_rank().items():
             access: Access = "database" if each.is_database else "reopened"
             if (content := saved.get(path)) is not None:
-                self._files.setdefault(path, _UpdatedFile(access, path in self._own, is_reopened=True))
+                self._files.setdefault(path, _UpdatedFile(access, self._stays_own(path), is_reopened=True))
                 ahead += [path] * (not self._restore(path, access, content))
             elif path in held:
                 # A write to a mapping need not change the file's time.
                 ahead += [path] * (path in saved or self._changed_at[path] > snapshot_at)
             elif not each.in_setup and self._changed_at[path] > snapshot_at:
                 ahead.append(path)
+            if path in self._unshared:
+                self._versions.note_restored(path)
         if shown := tuple(map(shown_path, ahead)):
             tell_user(
                 f"the resume can't take {some(shown, ', ')} back to step {self._aside.step}, so the repeated steps may "
@@ -163,6 +177,9 @@ class FileUpdates:
         """Names the files that the failed setup code has opened, and that it had to create the first time."""
         if found := [*map(shown_path, self._files.keys() & self._changed_at.keys() & self._new - self._own)]:
             tell_user(f"the restarted script has found its earlier {some(found, ', ')}, and may fail for that. {CURE}")
+
+    def _stays_own(self, path: str) -> bool:
+        return path in self._own and path not in self._unshared
 
     def _is_over(self, path: str) -> bool:
         return self._writings.earlier[path].is_over
