@@ -1,6 +1,7 @@
 """The one suite for all places of checkpoints. A test file makes a subclass, and has the fixture ``location``."""
 
 import secrets
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -71,6 +72,21 @@ class Suite:
         (store := open_directory(location).store).put("chunks/notes.txt", b"mine")
         new_job(location, 1, 2, 3, 4, 5, kept=2)
         assert (steps(location), store.get("chunks/notes.txt")) == ([1, 4, 5], b"mine")
+
+    @pytest.mark.parametrize("kept", [1, 2])
+    def test_the_last_step_with_files_stays_until_a_later_one_has_them(self, location, kept):
+        def job(*saves):
+            storage = new_job(location, kept=kept)
+            storage.outputs = SimpleNamespace(send=lambda step, *_, **__: "refused" * (3 <= step <= 7))
+            for step in saves:
+                assert bool(storage.write(step, state_at(step))) == (3 <= step <= 7)
+            return steps(location)
+
+        assert job(1, 2, 3, 4, 5)[0] == 2
+        assert (found := job(6, 7))[0] == 2
+        assert 4 not in found
+        assert job(8, 9) == [8, 9][-kept:]
+        assert not open_directory(location).pinned()
 
     def test_a_step_that_is_cut_off_is_named_and_passed_over(self, location, caplog):
         new_job(location, 1, 2)

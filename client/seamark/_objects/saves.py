@@ -10,6 +10,8 @@ from typing import NamedTuple
 NAME = re.compile(r"(step|snapshot)_(\d{8,})\.(\w*)\.([\w-]+)\.of-(\d+)\.job-(\d+)\.([0-9a-f]{16})")
 PIN = re.compile(r"step_(\d{8,})\.keep")
 """An empty file with this name keeps a step from being deleted, also in an ordinary directory."""
+WITH_FILES = re.compile(r"step_(\d{8,})\.last-with-files")
+"""An empty file with this name does the same, while the later checkpoints lack the script's files."""
 ANCHORS = "anchor"
 """The subfolder for the anchor, which has the layout of a checkpoint directory."""
 ABANDONED = "abandoned-"
@@ -84,8 +86,8 @@ def superseded(
 
 
 def pinned_steps(names: Iterable[str]) -> set[int]:
-    """The steps that have a `PIN`."""
-    return {int(found[1]) for found in map(PIN.fullmatch, names) if found}
+    """The steps that have a `PIN`, or a `WITH_FILES`."""
+    return {int(found[1]) for name in names if (found := PIN.fullmatch(name) or WITH_FILES.fullmatch(name))}
 
 
 def is_pin_due(times: Mapping[str, float], hours: float, now: float) -> bool:

@@ -27,6 +27,7 @@ from seamark._state.state_dicts import copied
 from seamark._storage.disk import rollback, shares
 from seamark._storage.disk.formats import Destination, Format, choose_format
 from seamark._storage.disk.giving_way import rotate, write_within_room
+from seamark._storage.disk.last_with_files import LastWithFiles
 from seamark._storage.disk.object_directory import open_directory
 from seamark._storage.disk.reader import StateReader, newest_step
 from seamark._storage.disk.state_directory import StateDirectory
@@ -127,6 +128,7 @@ class DiskStorage(Storage):
         self._memory = memory
         self._files_error = ""
         """Why the script's files are not stored with the checkpoint that is being written."""
+        self._last_with_files = LastWithFiles()
         self._defers_report = False
         """Whether the report of this rank's part waits for the rest of those files."""
         self._written_attempt = ""
@@ -253,10 +255,19 @@ class DiskStorage(Storage):
     def _tidy_after(self, step: int) -> None:
         """Removes the checkpoints that the complete one of ``step`` replaces."""
         self._notes.on_disk(step)
-        self._directory.drop_snapshots(step)
+        self._drop_snapshots(step, has_files=not self._files_error)
         if self._rank == 0:
             with contextlib.suppress(OSError), writing():
                 rotate(self._directory, step)
+
+    def _drop_snapshots(self, complete: int, *, has_files: bool) -> None:
+        """Removes the emergency checkpoints and the mark that a new machine needs until ``complete`` has its files."""
+        if has_files:
+            self._directory.drop_snapshots(complete)
+            # Only the writers have waited for the files of all hosts.
+            if self.outputs and self._parts and self._is_writer():
+                with writing():
+                    self._last_with_files.release(self._directory)
 
     def let_last_save_pass(self) -> None:
         """Waits for the emergency checkpoint writer if all ranks received SIGTERM.
@@ -559,8 +570,13 @@ class DiskStorage(Storage):
                     with contextlib.suppress(OSError):
                         self._directory.drop(*self._incomplete)
                     self._incomplete = None
+                last = self._last_with_files
                 if self._complete is not None:
-                    self._directory.drop_snapshots(self._complete)
+                    self._drop_snapshots(self._complete, has_files=not self.outputs or self._complete == last.sent_step)
+                if self._files_error:
+                    last.keep(self._directory, self._complete)
+                else:
+                    last.sent_step = step
                 if self._complete is not None and self._rank == 0:
                     if hours := KEEP_HOURS.read():
                         self._directory.pin_if_due(self._complete, hours)
