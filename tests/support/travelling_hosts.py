@@ -104,7 +104,7 @@ class TravellingHost:
         limit = self.arrive(named)
         assert limit is None or step <= limit
         self.arrival.lift_limit()
-        self.arrival.resume((0, step), logs or {}, lambda path, size, _: os.truncate(path, size), lambda path: False)
+        self.arrival.resume((0, step), logs or {}, lambda path, size, _: os.truncate(path, size))
         return self
 
     def files(self):

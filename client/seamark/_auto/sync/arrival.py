@@ -187,6 +187,9 @@ class Arrival:
                 tell_user(f"{shelf.store.location}/{name} is not a valid list of outputs, and is not used")
             if outputs is None or outputs.missing or (has_stayed and name.moment < newest):
                 continue
+            if not has_stayed and (torn := self._torn_files(outputs)):
+                tell_user(f"step {name.moment[1]} is not used, because it has only a part of {some(torn, ', ')}")
+                continue
             if self._restore_whole(shelf, outputs, last, has_stayed=has_stayed):
                 self._held.sent = name.moment
                 self._limit_to(name.moment if is_limited else None)
@@ -200,6 +203,11 @@ class Arrival:
             outputs = (latest and read(latest)) or OutputList()
             self._restore_list(shelf, outputs, last, is_at_home=has_stayed)
             self._held.unsent += [path for path in outputs.missing if os.path.lexists(self._real(path))]
+
+    def _torn_files(self, outputs: OutputList) -> list[str]:
+        """Names the files that were being written when they were uploaded, and that a resume would leave so."""
+        were_open = (self._real(path) for path, entry in outputs.entries.items() if entry.is_open)
+        return sorted(shown_path(path) for path in were_open if not self._knowledge.may_be_open(path))
 
     def _limit_to(self, moment: Moment | None) -> None:
         self._restored.limit = min(filter(None, (self._restored.limit, moment)), default=None)
@@ -320,19 +328,12 @@ class Arrival:
 
     # --- at the resume -------------------------------------------------------------------------------------
 
-    def resume(
-        self,
-        moment: Moment,
-        logs: Mapping[str, int],
-        cut: Callable[[str, int, int], object],
-        may_be_open: Callable[[str], bool],
-    ) -> list[str]:
+    def resume(self, moment: Moment, logs: Mapping[str, int], cut: Callable[[str, int, int], object]) -> list[str]:
         """Takes restored logs back to the state at ``moment``, and names the outputs that this host has not got.
 
         Args:
             logs: the sizes of this rank's logs at that moment, by their paths.
             cut: takes a log back, given its path, its size at that moment and its restored size.
-            may_be_open: whether a copy of a file that was open does no harm, or is named elsewhere.
 
         Returns:
             The logs whose stored versions were put beside those of this host.
@@ -350,12 +351,11 @@ class Arrival:
             with contextlib.suppress(OSError):
                 if sizes.get(path, 0) > size:
                     cut(path, size, sizes[path])
-        torn = [path for path in map(self._real, restored.open) if path not in logs and not may_be_open(path)]
-        for warning in self._warnings(restored, torn):
+        for warning in self._warnings(restored):
             tell_user(warning)
         return [*map(self._real, restored.not_continued)]
 
-    def _warnings(self, restored: Restored, torn: list[str]) -> Iterator[str]:
+    def _warnings(self, restored: Restored) -> Iterator[str]:
         def listed(paths: Iterable[str]) -> str:
             return some(sorted({shown_path(self._real(path)) for path in paths}), ", ")
 
@@ -363,8 +363,6 @@ class Arrival:
         # The setup code may have written them again.
         if left_out := [path for path in restored.left_out if not os.path.lexists(self._real(path))]:
             yield f"these files of the run were left out, and are not restored: {listed(left_out)}"
-        if torn:
-            yield f"these outputs were being written when they were uploaded, and may be incomplete: {listed(torn)}"
         if restored.in_the_way:
             taken = listed(restored.in_the_way)
             yield f"other files have the names of these outputs, and are not replaced: {taken}. {download}"

@@ -63,7 +63,7 @@ class Restored(msgspec.Struct):
         roots: the directories whose files were compared with a list.
         waiting: the directories that the script has not named yet, each with the host whose list has it.
         sizes: the size of each restored file.
-        open, left_out: the files that were being written, and those that were not meant to travel or to be restored.
+        left_out: the files that were not meant to travel or to be restored.
         in_the_way: the outputs whose names other files have.
         not_continued: the outputs whose stored versions were put beside those of this host.
         resumed_at: the moment of the first state that was restored afterwards.
@@ -74,7 +74,6 @@ class Restored(msgspec.Struct):
     roots: list[str] = []
     waiting: dict[str, int] = {}
     sizes: dict[str, int] = {}
-    open: list[str] = []
     left_out: list[str] = []
     in_the_way: list[str] = []
     not_continued: list[str] = []

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 
 from seamark._auto.files import spelling
 from seamark._auto.files.appends import Appends
+from seamark._auto.files.aside import EVENTS
 from seamark._auto.files.journal import Journal, ancestors
 from seamark._auto.files.outputs import Outputs
 from seamark._auto.files.write_log import WriteLog
@@ -26,7 +27,7 @@ from seamark._auto.sync.ledger import Ledger, Mark
 from seamark._auto.sync.lists import Moment
 from seamark._auto.sync.order import OutputOrder
 from seamark._auto.sync.restoring import FileKnowledge
-from seamark._auto.sync.sending import Sender
+from seamark._auto.sync.sending import LOGS, Sender
 from seamark._auto.sync.whereabouts import FileWhereabouts
 from seamark._base.environment import AUTO_RESUME, JOB_FILES, LOOPS_DIRECTORY
 from seamark._base.job_settings import COPY_OUTPUTS, EXCLUDE_OUTPUTS, INCLUDE_OUTPUTS
@@ -40,6 +41,8 @@ if TYPE_CHECKING:
 
 TRAVELS = "outputs travel"
 """The name of the `Note` that says that a job of the run sends its outputs with its checkpoints."""
+DATABASES = (".db", ".sqlite", ".sqlite3")
+"""The endings of the databases that libraries keep open. SQLite recovers from a write that was cut off."""
 
 
 class Travel:
@@ -169,7 +172,7 @@ class Travel:
         if self._arrival is None:
             return
         record, journal, ranks = self._record, outputs.journal, defaultdict[str, set[int]](set)
-        for event in only(Wrote, events := record.read()):
+        for event in only(Wrote, record.read()):
             # Ranks of different hosts write different files under one name.
             ranks[record.absolute(event.path)].update({event.rank}.intersection(self.local_ranks))
         # A log that began after the snapshot has no size in it.
@@ -180,9 +183,6 @@ class Travel:
             path: 0 for path in later & (journal.marks["log"] | journal.marks["table"]) if record.rank in ranks[path]
         }
         logs |= {record.absolute(path): size for path, size in saved.get("logs", {}).items()}
-        # A stream that the script has closed since counts as complete, which its copy is not.
-        named = {path for path, each in Writings(record, events, "stream").earlier.items() if not each.is_over}
-        named |= {path + end for path in Writings(record, events, "update").earlier for end in ("", *COMPANIONS)}
 
         def cut(path: str, size: int, restored: int) -> None:
             outputs.aside.step = moment[1]
@@ -191,9 +191,7 @@ class Travel:
             elif ranks[path] <= {record.rank}:
                 outputs.aside.cut(path, size, os.path.getsize(path), repeated_from=restored)
 
-        outputs.logs.named_as_lost = self._arrival.resume(
-            moment, logs, cut, lambda path: path in named or journal.is_log(path) or path.endswith(".log")
-        )
+        outputs.logs.named_as_lost = self._arrival.resume(moment, logs, cut)
 
     def send_final(self, step: int) -> list[str]:
         """Sends the outputs of the finished script, and returns warnings. Raises an OSError if that fails."""
@@ -237,4 +235,15 @@ def knowledge_in(earlier: list[Event], record: RunRecord) -> FileKnowledge:
         is_made = any(each.is_new for each in map(journal.first.get, (path, *ancestors(path))) if each)
         return is_made or first.kind != "text" or path in journal.marks["log"]
 
-    return FileKnowledge(is_log, is_exclusive)
+    streams = Writings(record, earlier, "stream").earlier
+    in_place = Writings(record, earlier, "update").earlier
+
+    def may_be_open(path: str) -> bool:
+        if path in streams:
+            # The ladder knows of an open stream. A closed one counts as complete, which its copy is not.
+            return not streams[path].is_over
+        # A snapshot waits for the script's saves, so a later step has begun this one.
+        is_of_script = path in journal.first or path in in_place
+        return is_of_script or path.endswith((*LOGS, *DATABASES, *COMPANIONS)) or EVENTS in path
+
+    return FileKnowledge(is_log, is_exclusive, may_be_open)

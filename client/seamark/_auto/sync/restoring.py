@@ -33,10 +33,12 @@ class FileKnowledge(NamedTuple):
     Attributes:
         is_log: whether the run only adds to the file's end.
         is_exclusive: whether the name is the run's alone. That of a table to which it only adds rows is not.
+        may_be_open: whether a resume cuts, restores or writes the file again, so that a part of it does no harm.
     """
 
     is_log: Callable[[str], bool] = lambda path: False
     is_exclusive: Callable[[str], bool] = lambda path: False
+    may_be_open: Callable[[str], bool] = lambda path: False
 
 
 @dataclass
@@ -106,7 +108,8 @@ class Restorer:
         if entry.version not in entry.earlier:
             entry = replace(entry, earlier=(*entry.earlier, entry.version)[-MOST_VERSIONS:])
         self.held.entries[path] = entry
-        if is_same and entry.kind == "file":
+        # The next list must not call a file open that nobody writes any more.
+        if is_same and entry.kind == "file" and not entry.is_open:
             with contextlib.suppress(OSError):
                 self.held.signatures[path] = signature(os.stat(self._absolute(path)))
 
@@ -187,7 +190,6 @@ class Restorer:
             self.written += [path] if outcome == "written" else []
             if entry.kind == "file":
                 restored.sizes[path] = entry.size
-                restored.open += [path] if entry.is_open else []
         elif path in beside:
             self._hold(beside[path], entry, is_same=True)
             restored.not_continued.append(path)

@@ -87,12 +87,36 @@ def test_a_file_that_changes_while_it_is_sent_is_read_again(machine, sent, told)
     assert (machine("b").resume(1).files(), told) == ({"model.pt": b"2" * (CHUNK_BYTES + 1)}, [])
 
 
-def test_a_file_that_stays_open_is_named(machine, told):
+def test_a_new_machine_passes_over_a_checkpoint_with_a_part_of_a_file(machine, told):
     first = machine("a")
-    with first.write("half.h5").open("ab"):
+    first.make("out")
+    first.write("out/best.pt", b"1")
+    first.checkpoint(1)
+    with first.drop("out/clip.mp4", b"half").open("ab"):
+        first.checkpoint(2)
+    second = machine("b")
+    assert (second.arrive(), second.files()) == (1, {"out/best.pt": b"1"})
+    assert [text.startswith("step 2 is not used") and text.endswith("clip.mp4") for text in told] == [True]
+
+
+def test_the_disk_that_stayed_resumes_although_a_file_was_open_and_then_sends_it_as_closed(machine, told):
+    first = machine("a")
+    first.make("out")
+    first.write("out/best.pt")
+    with first.drop("out/clip.mp4").open("ab"):
         first.checkpoint(1)
-    machine("b").resume(1)
-    assert ["may be incomplete" in text and text.endswith("half.h5") for text in told] == [True]
+    machine("a").resume(1).checkpoint(2)
+    assert (machine("b").resume(2).files(), told) == (first.files(), [])
+
+
+@pytest.mark.parametrize("name", ["last.pt", "monitor.log", "mlflow.db", "mlflow.db-wal"])
+def test_a_file_that_the_resume_writes_again_or_continues_may_have_been_open(machine, told, name):
+    first = machine("a")
+    first.make("out")
+    first.write("out/last.pt")
+    with first.drop(f"out/{name}").open("ab"):
+        first.checkpoint(1)
+    assert (machine("b").resume(1).files(), told) == (first.files(), [])
 
 
 def test_a_state_without_files_counts_only_on_the_machine_that_has_computed_it(machine, told):
