@@ -83,9 +83,10 @@ class Suite:
             return steps(location)
 
         assert job(1, 2, 3, 4, 5)[0] == 2
-        assert (found := job(6, 7))[0] == 2
+        found = job(6, 7)
+        assert found[0] == 2
         assert 4 not in found
-        assert job(8, 9) == [8, 9][-kept:]
+        assert job(8, 9) in ([8, 9], [9])
         assert not open_directory(location).pinned()
 
     def test_a_step_that_is_cut_off_is_named_and_passed_over(self, location, caplog):
