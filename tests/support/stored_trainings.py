@@ -98,7 +98,9 @@ def check_stored_training(home: Path, version: str, kind: str, *, as_parent: boo
             assert ("this run starts from step" in run.text()) == as_parent
             # Since 0.6.0, a bucket also gives back the file that counts the steps.
             has_outputs = any((stored / kind).glob("*/outputs"))
-            assert 0 < steps_made(home) == STEPS - (0 if has_outputs else expected["steps_made"]), run.text()
+            # With the script of 0.7.0, the number of a step lacks the first update: its 20 updates end in step 19.
+            saved = expected["steps_made"] + (FIRST_RELEASE[kind] == "0.7.0")
+            assert 0 < steps_made(home) == STEPS - (0 if has_outputs else saved), run.text()
             if has_outputs:
                 assert [(home / f"steps-{rank}").read_text() for rank in (0, 1)] == ["step\n" * STEPS] * 2, run.text()
     # The last bits differ between processors and versions of torch.
