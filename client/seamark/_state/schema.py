@@ -145,6 +145,10 @@ class Metadata(TypedDict, total=False):
     """The step of the next point of each W&B run, by its id (``_auto/files/logger_steps.py``)."""
     later_files: list[str]
     """The files of an earlier attempt's later steps, which were still hidden from the script."""
+    abandoned_periods: list[tuple[float, float]]
+    """When earlier attempts made the steps that a resume has gone back behind (``_auto/files/read_backs.py``)."""
+    read_files: dict[str, int]
+    """The checksums of the files that steps write and read."""
     latest_files: list[str]
     """The newest paths for which the run's record had no room (``_auto/files/series.py``)."""
     written_again: dict[str, tuple[int, list[int]]]

@@ -218,19 +218,6 @@ def test_a_file_that_is_rewritten_from_a_lost_object_keeps_its_earlier_rows(tria
     assert said(out, "without its earlier content", kept.name)
 
 
-def test_a_repeated_step_that_reads_a_later_checkpoint_is_named(trial, tmp_path, script):
-    write(script, "torch.save(0, 'a.pt')", step=f"torch.load('a.pt'); torch.save(total, 'a.pt'); {MOMENT}")
-    killed_once(trial, out := tmp_path / "run", script, rare=True)
-    assert said(out, "a repeated step has read a.pt")
-
-
-def test_a_step_that_reads_what_an_attempt_without_a_snapshot_has_written_is_named(trial, tmp_path, script):
-    step = f"n = int(Path('n').read_text()) if os.path.exists('n') else 0; Path('n').write_text(str(n + 1)); {MOMENT}"
-    write(script, step=step)
-    killed_once(trial, out := tmp_path / "run", script, kill_at=3)
-    assert said(out, "a repeated step has read n,")
-
-
 def test_a_later_job_restores_an_array_from_the_checkpoint(trial, tmp_path, script):
     write(script, OUT + "a = numpy.memmap('a.dat', float, 'w+', shape=4)", step="a[step] += total")
     assert trial(plain := tmp_path / "plain", script, resumes=False) == 0

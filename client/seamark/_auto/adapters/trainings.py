@@ -177,6 +177,7 @@ class RecordedTraining(TrainerRecord):
             user_changes.check_own_checkpoints(script, self.directory, run.step, stage_of_loop(self._event.number))
         # This record outlives the loop, and the descent refers to the snapshots.
         self._descent = weakref.proxy(run.descent)
+        script.outputs.read_backs.refuse = weakref.WeakMethod(run.descent.refuse_read)
         if own_rank() == 0 and self.is_last_saved:
             script.record_parent()
             user_changes.name_skipped_steps(script, run.step)

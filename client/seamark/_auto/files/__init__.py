@@ -18,6 +18,7 @@ ranges        the pure rule that finds them in a file
 logger_steps  counts the points of a logger that numbers them itself
 writers       continues, keeps or names the other files that are being written
 versions      detects other writers, and preserves the files that repeated code reads
+read_backs    finds a step that would read what later steps have written
 edits         finds the script's checkpoints that the user has named or deleted
 parent_files  copies the outputs of the run's parent before they are changed
 inheritance   copies them to the new folder of a run that starts from a parent

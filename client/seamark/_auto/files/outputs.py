@@ -23,6 +23,7 @@ from seamark._auto.files.logger_steps import LoggerSteps
 from seamark._auto.files.logs import Logs
 from seamark._auto.files.parent_files import ParentFiles
 from seamark._auto.files.provisional import ProvisionalFiles
+from seamark._auto.files.read_backs import ReadBacks
 from seamark._auto.files.rerun import Rerun
 from seamark._auto.files.rotation import Rotation
 from seamark._auto.files.series import Series
@@ -102,6 +103,7 @@ class Outputs:
         self.logger_steps = LoggerSteps()
         self.seals = Seals(record)
         self.first_reads = FirstReads(record)
+        self.read_backs = ReadBacks(record, journal, position, self.aside)
         self.rerun = Rerun(0.0)
         self.written: dict[str, int] = {}
         self.own_names = set(map(os.path.basename, journal.first))
@@ -185,6 +187,7 @@ class Outputs:
         sizes = self.logs.sizes()
         self.seals.renew()
         saved: Metadata = {**self.writers.at_snapshot(), "logs": sizes, "log_ends": self.logs.ends()}
+        saved.update(self.read_backs.at_snapshot())
         if later := self.hidden.paths.difference(self.hidden.markers):
             saved["later_files"] = sorted(map(self._record.portable, later))
         if latest := self.series.latest():
@@ -210,6 +213,7 @@ class Outputs:
         """Notes that the last job has ended right after its snapshot, so that any later change is another's."""
         times = self._first_times.items()
         self.aside.changed_by_others = {path for path, at in times if at > stopped_at + LONGEST_EXIT}
+        self.read_backs.last_write_at = min(self.read_backs.last_write_at, stopped_at + LONGEST_EXIT)
 
     def resume(self, saved: Metadata, step: int, *, is_of_parent: bool = False) -> None:
         """Takes the files back to the snapshot ``saved``. Call it when the replay has ended with a state."""
@@ -233,6 +237,7 @@ class Outputs:
         self.logs.resume(saved.get("logs", {}), saved.get("log_ends", {}), snapshot_at, is_of_parent=is_of_parent)
         self.logger_steps.restore({} if is_of_parent else saved.get("logger_steps", {}))
         self.writers.resume({} if is_of_parent else saved, snapshot_at)
+        self.read_backs.resume(saved)
         self._hide_later_files(saved, snapshot_at or math.inf, is_custom_loop="levels" in saved)
 
     def _hide_later_files(self, saved: Metadata, snapshot_at: float, *, is_custom_loop: bool) -> None:
@@ -259,7 +264,9 @@ class Outputs:
         points = self.skipped_points
         self.end_replay()
         is_from_start = not self.script_resumes_itself and (is_protected or self.journal.has_updated)
-        self.writers.start_over(is_from_start=is_from_start)
+        self.writers.start_over()
+        if is_from_start and not self.own_checkpoints:
+            self.read_backs.start_over()
         self.logs.start_over(is_from_start=is_from_start)
         self.logger_steps.start_over(is_from_start=is_from_start and is_protected and not self.own_checkpoints)
         for log_point in points if is_from_start else ():
@@ -402,6 +409,17 @@ class Outputs:
                 f"code that runs again on resume has loaded {path}, which a later training loop has overwritten, so "
                 "its result may differ from that of an undisturbed run: give each training loop its own file"
             )
+
+    def before_step_reads(self, path: str) -> None:
+        """Notes that a step reads a file of the run. If it would get a later step's content, the attempt ends."""
+        self.writers.before_step_reads(path)
+        first = self.journal.first.get(path)
+        # Other ranks take their snapshots at other times, and other jobs may write a table too.
+        if first and (
+            first.rank != self._record.rank or (first.kind == "text" and self.writers.updates.is_shared(path))
+        ):
+            return
+        self.read_backs.before_read(path, is_written_by_loop=self.written.get(path) == self.position.stage)
 
     def add(self, path: str, kind: Kind, *, is_new: bool, is_renamed: bool = False) -> None:
         """Records a write."""

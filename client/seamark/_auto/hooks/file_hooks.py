@@ -182,7 +182,7 @@ def _may_concern_run(run: ScriptRun, name: str) -> bool:
 
 def _before_step_reads(outputs: Outputs, path: str) -> None:
     if outputs.is_own(path):
-        outputs.writers.before_step_reads(path)
+        outputs.before_step_reads(path)
 
 
 def _file_to_read(run: ScriptRun, path: str, given: Any) -> Any:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import math
 import time
+from collections.abc import Callable
 from typing import NamedTuple, NoReturn, Protocol
 
 from msgspec.structs import replace
@@ -34,7 +35,7 @@ from seamark._engine.pacing import NEVER, Failures
 from seamark._engine.resume_check.doubts import Doubt
 from seamark._engine.snapshots import Snapshots
 from seamark._engine.trainings import OpenTraining
-from seamark._protocol.messages import DIFFERS, FELL_BACK, ResumeVerdict
+from seamark._protocol.messages import DIFFERS, FELL_BACK, NOT_CHECKED, ResumeVerdict
 from seamark._state.known_losses import listen_to_obstacles
 from seamark._state.loaders.resizing import RESIZING
 from seamark._state.loop_position import LoopPlace
@@ -172,7 +173,9 @@ class Descent:
         self._seconds = told[0].seconds
         self._has_loaded_later_files = any(each.has_loaded_later_files for each in told)
         has_other_size = saved.get("generators", (0, world_size()))[1] != world_size()
-        self._is_on = newest is not None and not (is_asked_for or has_other_size or _has_ended(saved))
+        self._has_ended = _has_ended(saved)
+        self._has_state = newest is not None
+        self._is_on = self._has_state and not (is_asked_for or has_other_size or self._has_ended)
         self._step_of_files = self.newest_step if step_of_files is None else min(step_of_files, self.newest_step)
         self._has_files = self._step_of_files == self.newest_step
         self._are_files_accepted = step_of_files is None
@@ -448,6 +451,8 @@ class Descent:
 
     def _rungs_of_state(self) -> set[Rung]:
         """Returns the rungs that are wrong if this resume is."""
+        if self.is_replay:
+            return {Rung.REPLAY}
         return {Rung.SNAPSHOT, Rung.ANCHOR} if self._step == self._anchor_step else {Rung.SNAPSHOT}
 
     @property
@@ -460,12 +465,15 @@ class Descent:
         """Whether a resume that differs ends this attempt."""
         return self._is_on and self.rung <= Rung.ANCHOR and not ACCEPT_DIFFERENCE.read()
 
-    def fall(self, verdict: ResumeVerdict, *, is_together: bool, can_raise: bool) -> NoReturn:
+    def fall(
+        self, verdict: ResumeVerdict, *, is_together: bool, can_raise: bool, before_replay: Callable[[], object] = bool
+    ) -> NoReturn:
         """Ends this attempt, whose resume differs, so that the next one takes a lower rung or the job stops.
 
         Args:
             is_together: whether all ranks call this. Otherwise this rank has judged for itself.
             can_raise: whether an exception would reach the script.
+            before_replay: is called if the next attempt begins the training again.
         """
         history = self._history
         self._files.take_back()
@@ -477,6 +485,8 @@ class Descent:
             # A restart that knows nothing of this fall would resume in the same way, for ever.
             facts = self._facts()._replace(failed=history.failed if all(stored) else set(Rung))
         rung = choose_rung(facts)
+        if rung is Rung.REPLAY:
+            before_replay()
         if rung is not Rung.STOP:
             fall = self._fall(verdict, rung, verdict.text)
             self._restart(fall, rung, is_together=is_together, can_raise=can_raise)
@@ -523,6 +533,26 @@ class Descent:
             self.fall(
                 ResumeVerdict(self._step, DIFFERS, text, differs_at=self._step), is_together=False, can_raise=False
             )
+
+    def refuse_read(self, cause: str, set_aside: Callable[[], bool]) -> None:
+        """Ends this attempt, because a step would read a later step's file. Any rank may call it, in any step.
+
+        Args:
+            set_aside: makes the file right for a replay, and returns whether it could.
+        """
+        if ACCEPT_DIFFERENCE.read() or self.rung is Rung.OWN_RESUME or self._has_ended:
+            return
+        verdict = ResumeVerdict(self._step, DIFFERS, cause, differs_at=self._step)
+        if (self.is_replay or not self._has_state) and set_aside():
+            again = replace(verdict, outcome=NOT_CHECKED, text=f"the run begins again, because {cause}", rung="same")
+            self._restart(again, self.rung, is_together=False, can_raise=False)
+        if self._is_on:
+            self._seconds = max(self._seconds, time.monotonic() - self._began)
+            self.fall(verdict, is_together=False, can_raise=False, before_replay=set_aside)
+        self._files.take_back()
+        cure = f"To continue nevertheless, add --accept-difference, or set {ACCEPT_DIFFERENCE}=1"
+        reason = StoppedAsDifferent(f"the run can't continue exactly, because {cause}. Its state is kept. {cure}")
+        ending.stop(reason, can_raise=False)
 
     def _restart(self, fall: ResumeVerdict, rung: Rung, *, is_together: bool, can_raise: bool) -> NoReturn:
         if rung is Rung.OWN_RESUME and self._own_checkpoint:

@@ -24,8 +24,6 @@ from seamark._auto.files.writers.writings import Writings
 from seamark._auto.phases import IN_LOOP, ScriptPosition
 from seamark._auto.record.events import Event, Kind, RunRecord, Wrote, only
 from seamark._auto.record.pieces import Piece
-from seamark._base.shown_paths import shown_path
-from seamark._worker.connection.notices import tell_user
 
 if TYPE_CHECKING:
     from seamark._state.schema import Metadata
@@ -64,9 +62,7 @@ class Writers:
         self._inherited, self._mapped, self._mapped_at = set(open_for_writing()), set[str](), -math.inf
         self._position = position
         self._thread = 0
-        self._started_at = time.time()
         self._trains_since = self._resumed_from = math.inf
-        self._has_started_over = False
 
     # --- what the hooks report -----------------------------------------------------------------------------
 
@@ -131,19 +127,9 @@ class Writers:
         HANDOVERS.note_write(path, lambda: path not in open_for_writing())
 
     def before_step_reads(self, path: str) -> None:
-        """Notes that a step reads a file of the run, and warns if it gets the version of a later step."""
+        """Notes that a step reads a file of the run, so that a later write counts as a change in place."""
         if not path.endswith(OF_COMPILED_CODE) and not self._is_log(path):
             self._read_in_steps.add(path)
-        first = self._journal.first.get(path)
-        if first and first.rank == self._record.rank:
-            # In a run that has started over, all that the earlier steps have written is from a later step.
-            since = 0.0 if self._has_started_over and first.is_of_loop else self._resumed_from
-            with contextlib.suppress(OSError):
-                if since < os.path.getmtime(path) < self._started_at - 0.05:
-                    tell_user(
-                        f"a repeated step has read {shown_path(path)}, which later steps had already changed, so "
-                        "the result may differ from that of an undisturbed run"
-                    )
 
     # --- snapshots and resumes -----------------------------------------------------------------------------
 
@@ -187,13 +173,8 @@ class Writers:
         self.updates.resume(contents, snapshot_at, held)
         self.rewrites.resume({absolute(path): size for path, size in saved.get("growing_files", {}).items()})
 
-    def start_over(self, *, is_from_start: bool) -> None:
-        """Leaves the earlier files aside until the run, which has no state, has written them again.
-
-        Args:
-            is_from_start: False if the script may resume from its own checkpoint, and so needs its earlier files.
-        """
-        self._has_started_over = is_from_start
+    def start_over(self) -> None:
+        """Leaves the earlier files aside until the run, which has no state, has written them again."""
         for piece in self._waiting():
             with contextlib.suppress(OSError):
                 self._aside.release(piece)

@@ -93,6 +93,10 @@ class FileUpdates:
         """Whether `before_open` has been called for a file that still matters."""
         return path in self._files
 
+    def is_shared(self, path: str) -> bool:
+        """Whether earlier attempts have changed a file that other jobs may write too."""
+        return path in self._writings.earlier and path not in self._own
+
     def holds(self, path: str) -> bool:
         """Whether an open file is a mapped array or a database, and so no stream."""
         file = self._files.get(
