@@ -43,6 +43,8 @@ TRAVELS = "outputs travel"
 """The name of the `Note` that says that a job of the run sends its outputs with its checkpoints."""
 DATABASES = (".db", ".sqlite", ".sqlite3")
 """The endings of the databases that libraries keep open. SQLite recovers from a write that was cut off."""
+TEXTS = (".csv", ".err", ".jsonl", ".out", ".tsv", ".txt")
+"""The endings of the files to which a monitor or a shell prints. Each beginning of such a file is of use."""
 
 
 class Travel:
@@ -244,6 +246,6 @@ def knowledge_in(earlier: list[Event], record: RunRecord) -> FileKnowledge:
             return not streams[path].is_over
         # A snapshot waits for the script's saves, so a later step has begun this one.
         is_of_script = path in journal.first or path in in_place
-        return is_of_script or path.endswith((*LOGS, *DATABASES, *COMPANIONS)) or EVENTS in path
+        return is_of_script or path.endswith((*LOGS, *TEXTS, *DATABASES, *COMPANIONS)) or EVENTS in path
 
     return FileKnowledge(is_log, is_exclusive, may_be_open)

@@ -109,7 +109,7 @@ def test_the_disk_that_stayed_resumes_although_a_file_was_open_and_then_sends_it
     assert (machine("b").resume(2).files(), told) == (first.files(), [])
 
 
-@pytest.mark.parametrize("name", ["last.pt", "monitor.log", "mlflow.db", "mlflow.db-wal"])
+@pytest.mark.parametrize("name", ["last.pt", "monitor.log", "gpu.csv", "mlflow.db", "mlflow.db-wal"])
 def test_a_file_that_the_resume_writes_again_or_continues_may_have_been_open(machine, told, name):
     first = machine("a")
     first.make("out")
