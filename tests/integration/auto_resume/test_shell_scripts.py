@@ -12,8 +12,10 @@ from pathlib import Path
 
 import pytest
 
-from support.launchers import LAUNCHED
+from support.launchers import LAUNCHED, run_plainly, run_with_faults
 from support.standalone import standalone, wait_for
+from support.suite import free_ports
+from support.unchanged_scripts import CUSTOM_LOOP, check_same_training
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(600)]
 
@@ -151,11 +153,14 @@ def test_a_later_job_leaves_out_a_finished_training_and_restores_the_logs(tmp_pa
     assert not list(tmp_path.rglob("_seamark*"))
 
 
-def test_a_finished_training_whose_file_the_shell_removes_is_not_left_out(tmp_path: Path) -> None:
+@pytest.mark.parametrize("remover", ["shell", "user"])
+def test_a_finished_training_runs_again_only_if_the_user_removes_its_file(tmp_path: Path, remover: str) -> None:
     line = f"rm -f only.pt; {TRAIN} only; test -e succeeds"
     run_job(tmp_path, line, "--max-restarts", "0", code=1)
     (tmp_path / "out/succeeds").touch()
-    assert "left out" not in run_job(tmp_path, line)
+    if remover == "user":
+        (tmp_path / "out/only.pt").unlink()
+    assert ("left out" in " ".join(run_job(tmp_path, line).split())) == (remover == "shell")
     assert (tmp_path / "out/only.pt").exists()
 
 
@@ -167,3 +172,84 @@ def test_all_ranks_of_a_launcher_leave_out_a_finished_training(tmp_path: Path) -
     assert "first 0" not in terminal
     assert "second 0" not in terminal
     assert lines_of(tmp_path, "results") == ["first", "second"]
+
+
+EPOCHS = """
+import ctypes, os, signal, sys, time, torch
+libc = ctypes.CDLL(None)
+libc.srand48(1)
+torch.manual_seed(0)
+model = torch.nn.Linear(4, 1)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+os.makedirs("epochs", exist_ok=True)
+for epoch in range(6):
+    for step in range(4):
+        scale = libc.lrand48() / 2**30 if "native" in sys.argv else 1
+        optimizer.zero_grad()
+        (scale * model(torch.randn(2, 4)).square().mean()).backward()
+        optimizer.step()
+        if (epoch, step) == (3, 2) and os.system("mkdir ../happened 2>/dev/null") == 0:
+            pid = os.getpid() if sys.argv[1] == "SIGKILL" else int(open("../command.pid").read())
+            os.kill(pid, signal.Signals[sys.argv[1]])
+            time.sleep(3)
+    with open(f"epochs/{epoch}.txt", "w") as file:
+        print(model.weight.tolist(), file=file)
+"""
+
+
+def epochs_in(folder: Path) -> dict[str, str]:
+    return {path.name: path.read_text() for path in folder.glob("work/epochs/*")}
+
+
+def epochs_line(home: Path, arguments: str) -> tuple[str, dict[str, str]]:
+    """Returns a command that clears its output, and what it writes under plain bash."""
+    (script := home / "epochs.py").write_text(EPOCHS)
+    (other := home / "prepares.py").touch()
+    line = (
+        f"mkdir -p work; cd work; {PYTHON} {other}; rm -rf epochs; {PYTHON} {script} {arguments}; echo $? >> ../codes"
+    )
+    (home / "plain/happened").mkdir(parents=True)
+    subprocess.run(["bash", "-c", line], cwd=home / "plain", check=True)
+    return line, epochs_in(home / "plain")
+
+
+def test_a_later_job_restores_what_the_shell_removes_and_not_what_the_user_has(tmp_path: Path) -> None:
+    line, wanted = epochs_line(tmp_path, "SIGTERM")
+    run_job(tmp_path, line, code=143)
+    (tmp_path / "out/work/epochs/1.txt").unlink()
+    del wanted["1.txt"]
+    assert "falls back" not in " ".join(run_job(tmp_path, line).split())
+    assert epochs_in(tmp_path / "out") == wanted
+    assert not list(tmp_path.rglob("_seamark*"))
+
+
+def test_a_fall_is_no_failure_and_the_shell_does_not_notice_it(tmp_path: Path) -> None:
+    line, wanted = epochs_line(tmp_path, "SIGKILL native")
+    terminal = " ".join(run_job(tmp_path, line, "--max-restarts", "1").split())
+    assert terminal.count("falls back to a replay") == 1, terminal
+    assert epochs_in(tmp_path / "out") == wanted
+    assert lines_of(tmp_path, "codes") == ["0"]
+
+
+def test_a_refusal_ends_the_job_with_its_code_and_keeps_the_files(tmp_path: Path) -> None:
+    line, wanted = epochs_line(tmp_path, "SIGTERM")
+    run_job(tmp_path, line, code=143)
+    before = epochs_in(tmp_path / "out")
+    (tmp_path / "epochs.py").write_text(EPOCHS.replace("lr=0.01", "lr=0.02"))
+    assert "--accept-difference" in run_job(tmp_path, line, code=3)
+    assert epochs_in(tmp_path / "out") == before
+    (tmp_path / "epochs.py").write_text(EPOCHS)
+    run_job(tmp_path, line)
+    assert epochs_in(tmp_path / "out") == wanted
+
+
+@pytest.mark.parametrize("launcher", ["mp.spawn", "accelerate"])
+def test_the_ranks_of_a_launcher_below_the_shell_resume_after_a_kill(tmp_path: Path, launcher: str) -> None:
+    command = f"{PYTHON} {LAUNCHED / 'spawning.py'} spawn"
+    if launcher == "accelerate":
+        options = f"--multi_gpu --num_processes 2 --main_process_port {free_ports(1)[0]}"
+        command = f"{Path(sys.executable).with_name('accelerate')} launch {options} {shlex.join(map(str, CUSTOM_LOOP))}"
+    shell = ["bash", "-c", f"echo begin >> shell; {command}; echo $? >> shell"]
+    run_with_faults(tmp_path, "backward:8", shell)
+    assert lines_of(tmp_path, "shell") == ["begin", "0"]
+    check_same_training(tmp_path / "out", run_plainly(tmp_path / "plain", shell))

@@ -1,36 +1,76 @@
 """Prepares a script of a command for the command's next job, which runs the shell from its start.
 
-That job leaves out the scripts that are done, and gives the shell's log files their earlier lines back.
+That job leaves out the scripts that are done, and gives back the files and log lines that the shell takes away.
 """
 
 from __future__ import annotations
 
 import atexit
+import contextlib
+import glob
 import os
 import sys
 from collections.abc import Sequence
 
+from seamark._auto.record import directory, finished
+from seamark._auto.record.events import DamagedRecord, Note, RunRecord, only, read_events
+from seamark._auto.record.outside import with_moved
 from seamark._auto.run import done_scripts
+from seamark._auto.run.held_files import HeldFiles, files_of_training
 from seamark._auto.run.script_run import ScriptRun
+from seamark._base.environment import LOOPS_DIRECTORY
 from seamark._base.urls import is_url
 from seamark._worker.connection.notices import tell_user
 from seamark._worker.host import launched
 from seamark._worker.shell import logs
 
+WORKING = "working directory below the command"
+"""The name of the `Note` with the path from the command's working directory to the script's."""
 
-def follow_log(run: ScriptRun) -> None:
-    """Restores the lines of an earlier job in the shell's log, and keeps those of this one. Only rank 0 does so."""
-    log = logs.ShellLog.find()
-    if log is None or is_url(run.directory):
-        return
-    if run.saved and (run.has_state or run.is_left_out) and not launched.own_rank():
+
+def hold_files(worker: ScriptRun) -> None:
+    """Holds the files of all runs of a command. Call it in the command's worker, before the shell starts."""
+    later = glob.glob(f"{glob.escape(os.environ[LOOPS_DIRECTORY])}-*")
+    runs = {}
+    for run in (worker.directory, *(run for run in later if not directory.is_in_use(run))):
+        with contextlib.suppress(DamagedRecord):
+            if os.path.isdir(run) and not finished.is_finished(run) and (events := read_events(run)):
+                runs[run] = events
+    taken: set[str] = set()
+    # A file that several trainings have written belongs to the latest.
+    for run, events in sorted(runs.items(), key=lambda each: each[1][-1].at, reverse=True):
+        # After a restart, the shell is past this script, which would not release the files.
+        if finished.has_ended(events) and worker.record.restarts != "0":
+            continue
+        below = next((note.value for note in only(Note, events) if note.name == WORKING), ".")
+        roots = {**worker.record.roots, ".": os.path.normpath(os.path.join(os.getcwd(), below))}
+        record = RunRecord(with_moved(roots, events))
+        paths = [path for path in files_of_training(events, record) if path not in taken]
+        HeldFiles(run, record).hold(paths)
+        taken.update(paths)
+
+
+def follow_shell(run: ScriptRun) -> None:
+    """Restores the lines of an earlier job in the shell's log, and notes where this script's log and files are."""
+    log = None if is_url(run.directory) else logs.ShellLog.find()
+    if log and run.saved and (run.has_state or run.is_left_out) and not launched.own_rank():
         log.restore_from(run.directory)
+    below = _path_from_command()
 
-    def note_log() -> None:
-        if not launched.own_rank():
+    def note_places() -> None:
+        if below != ".":
+            run.note(WORKING, below)
+        if log and not launched.own_rank():
             log.note_in(run.directory)
 
-    run.on_first_training = note_log
+    run.on_first_training = note_places
+
+
+def _path_from_command() -> str:
+    if worker := launched.Worker.read():
+        with contextlib.suppress(OSError):
+            return os.path.relpath(os.getcwd(), os.readlink(f"/proc/{worker.pid}/cwd"))
+    return "."
 
 
 def leave_out_if_done(run: ScriptRun, command: Sequence[str]) -> None:

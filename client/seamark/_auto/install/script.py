@@ -31,7 +31,9 @@ def begin_script(command: Sequence[str]) -> ScriptRun:
     """
     run = open_run(command)
     adopt_seed(run.seed)
-    later_jobs.follow_log(run)
+    if command[0] == "seamark._program":
+        later_jobs.hold_files(run)
+    later_jobs.follow_shell(run)
     file_hooks.install(run)
     startup, paths = os.path.dirname(SEAMARK) + STARTUP_DIRECTORY, os.environ.get("PYTHONPATH", "")
     if WORKER in os.environ and startup not in paths.split(os.pathsep):

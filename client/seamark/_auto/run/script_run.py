@@ -14,7 +14,7 @@ import msgspec
 
 from seamark._auto.files.edits import NAMED, Edits
 from seamark._auto.files.inheritance import inherit
-from seamark._auto.files.journal import ancestors
+from seamark._auto.files.journal import Journal, ancestors
 from seamark._auto.files.outputs import Outputs
 from seamark._auto.phases import IN_LOOP, REPLAY, RERUN, RunEvent, RunPhase, ScriptPosition, stage_of_loop
 from seamark._auto.record import directory, finished, names
@@ -40,6 +40,7 @@ from seamark._auto.record.stored_records import has_peers
 from seamark._auto.run import done_scripts
 from seamark._auto.run.ending import Ending
 from seamark._auto.run.finishing import Finishing, present_notes, remove_links
+from seamark._auto.run.held_files import HeldFiles, files_of_training
 from seamark._auto.sync.from_parent import restore_outputs_of
 from seamark._auto.sync.of_run import TRAVELS, Travel
 from seamark._base import urls
@@ -143,6 +144,8 @@ class ScriptRun:
         self._set = -1
         self._store: Any = None
         self._memory: HostMemory | None = None
+        self._held: HeldFiles | None = None
+        """The links to the earlier attempts' files, in a rank that has not reached its first training loop."""
 
     @property
     def is_in_script(self) -> bool:
@@ -195,6 +198,7 @@ class ScriptRun:
                 self._read(number)
             except (RestartAbort, StoreError) as error:
                 self._keeps_state = self.is_refused = True
+                self._release_files()
                 abort = error if isinstance(error, RestartAbort) else abort_after(error, str(error))
                 abort_job(abort)
                 raise abort from None
@@ -222,6 +226,13 @@ class ScriptRun:
         earlier = [event for event in events if event.program in ("", program) and not record.is_present(event)]
         states = {each.number: record.absolute(each.directory) for each in only(TrainingStarted, earlier)}
 
+        has_begun = any(map(record.is_present, trainings))
+        # Another program of the command, such as one that prepares the data, must not release the files.
+        is_other_program = bool(trainings) and not states
+        may_resume = number and not has_begun and not is_other_program and self._argv[0] != "seamark._program"
+        self._held = HeldFiles(self.directory, record) if may_resume else None
+        self._take_over_files(earlier, states.values(), is_in_memory=is_in_memory)
+
         self.travel = None
         if number and os.environ.get(CHECKPOINT_DIR):
             self.travel = Travel(record, area, number, self._argv)
@@ -240,11 +251,49 @@ class ScriptRun:
             self.outputs.write_log = self.travel.write_log
         self.is_left_out = done_scripts.may_leave_out(self.directory, earlier, record, self._argv)
         if self.is_left_out:
+            self._release_files()
             return
         if self.saved and states and all(each.job != record.job for each in trainings):
             self._check_outputs(max(event.at for event in earlier if event.job != record.job))
         if self.watches_files:
             self.outputs.before_script()
+        if self._held and self.has_state and not self.outputs.script_resumes_itself:
+            self._held.hold(files_of_training(earlier, record))
+
+    def _take_over_files(self, earlier: list[Event], states: Iterable[str], *, is_in_memory: bool) -> None:
+        """Restores what the command has removed before this script, unless the run has no state to resume from."""
+        held = self._held
+        if held is None or not held.exists:
+            return
+        is_protected = all(note.name != UNPROTECTED for note in only(Note, earlier))
+        if is_protected and (is_in_memory or any(map(directory.saved_at, states))):
+            held.restore(Journal(earlier, self.record.absolute), self.began_at)
+        else:
+            held.release()
+
+    def _restore_files(self) -> list[str]:
+        """Restores what other programs have removed during the setup code, and returns the files that are lost."""
+        if self._held is None or not self._held.exists:
+            return []
+        set_aside = self.outputs.aside.waiting(self._held.links().values())
+        return self._held.restore(self.outputs.journal, self.began_at, left_alone=set_aside)
+
+    def _insist_on_files(self) -> None:
+        lost = self._restore_files()
+        if lost and not ACCEPT_DIFFERENCE.read():
+            refusal = RunRefused(
+                "the command has removed files of the run, and they can't be restored: "
+                f"{some([*map(shown_path, lost)], ', ')}. To resume without them, add --accept-difference. To start "
+                "again, use --from-scratch"
+            )
+            self.keep_state()
+            abort_job(refusal)
+            raise refusal
+
+    def _release_files(self) -> None:
+        if self._held:
+            self._held.release()
+        self._held = None
 
     def _find_directory(self, name: str, *, discards: bool) -> None:
         """Sets `directory`. If it has a run that this job continues, the record is read from there too."""
@@ -412,7 +461,11 @@ class ScriptRun:
         self._store = store
 
     def agree(self) -> None:
-        """Adopts the saved training loops published by `offer`, so that all ranks resume in the same loops."""
+        """Adopts the saved training loops published by `offer`, so that all ranks resume in the same loops.
+
+        It also restores the run's files, before any rank looks for its state.
+        """
+        self._insist_on_files()
         if store := self._store:
             self._store = None
             store.wait([f"{KEY}/complete"])
@@ -438,6 +491,7 @@ class ScriptRun:
     def add_training(self, training: TrainingStarted, directory: str) -> None:
         """Adds a training loop that this process has reached. ``directory`` is the run's directory on rank 0."""
         self.directory = directory
+        self._release_files()
         if not self.trainings and (self.ending.is_kept or urls.is_url(directory)):
             self.record.add(Note(PLACE, os.path.basename(directory)), uploads=False)
         if FROM_SCRATCH in os.environ and BEGUN_ANEW not in self.notes and not self.saved:
@@ -513,7 +567,9 @@ class ScriptRun:
         Raises:
             RunRefused: this is a restart, and the script has not loaded a checkpoint of its own.
         """
+        self._restore_files()
         if not may_still_resume:
+            self._release_files()
             self._restart.check()
         if not self.notes.get(UNPROTECTED) and len(self.trainings) >= len(self.saved) and not is_job_interrupted():
             self.note(UNPROTECTED)
@@ -526,6 +582,7 @@ class ScriptRun:
         self.record.wait_for_uploads()
 
     def _follow_ranks(self) -> None:
+        self._held = None
         self._report(RunEvent.REPLAY_ENDED)
         self.outputs.end_replay()
 
@@ -579,6 +636,9 @@ class ScriptRun:
 
     def note_own_exit(self) -> None:
         """Records that this process was not killed, if ``leaks`` wants to know that, and completes the record."""
+        # The script may have failed in its setup code. What the user removes before the next job must stay away.
+        if self.is_in_script and self.is_unfinished and not launched.own_rank() and not self._restore_files():
+            self._release_files()
         if self.notes.get(KILLS):
             self.note(KILLS, value=False)
         if self.is_in_script and preemption.has_sigterm():
