@@ -184,6 +184,10 @@ class Aside:
                     self._drop_unless_needed(piece, is_end=is_end)
                 elif is_end:
                     left.append(shown_path(self.put_beside(piece)))
+        for directory in self._directories() if is_end else ():
+            # A move that has failed leaves the directory empty.
+            with contextlib.suppress(OSError):
+                directory.rmdir()
         if left:
             tell_user(
                 f"a resume has taken output away that the run has not written again. It is kept as {some(left, ', ')}",
