@@ -589,7 +589,9 @@ class DiskStorage(Storage):
             self._last, self.ended = (step, text_of(error)), time.monotonic()
             if self._directory.streaming.is_cancelled:
                 return
-        if not self._defers_report:
+        # A later write replaces the one whose upload was cancelled.
+        is_replaced = self._files_error and self._directory.streaming.is_cancelled
+        if not self._defers_report and not is_replaced:
             self._report_write(step)
 
     def _report_write(self, step: int) -> None:
