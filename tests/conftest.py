@@ -5,6 +5,7 @@ import gc
 import multiprocessing
 import os
 import signal
+import threading
 from contextlib import suppress
 from pathlib import Path
 from unittest import mock
@@ -57,6 +58,16 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 def pytest_configure(config: pytest.Config) -> None:
     proofs.is_long = config.getoption("long")
+
+
+@pytest.hookimpl(trylast=True)
+def pytest_sessionstart(session: pytest.Session) -> None:
+    """Keeps the snapshots of a training in this process from reading all collected tests, to which fixtures lead.
+
+    A library's object that has a lock belongs to its process, and is not searched.
+    """
+    for owner in (session, session.config, session._fixturemanager):
+        owner.lock_for_snapshots = threading.Lock()
 
 
 def pytest_report_header() -> str:

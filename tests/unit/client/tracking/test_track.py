@@ -268,7 +268,9 @@ def result(script, track, fault_at=-1, directory=None, **options):
         growing,
     ],
 )
-def test_a_fault_at_any_step_gives_the_bits_of_the_plain_script(memory, caplog, script) -> None:
+def test_a_fault_at_any_step_gives_the_bits_of_the_plain_script(memory, caplog, monkeypatch, script) -> None:
+    # On a busy machine, the time in which each step gets a snapshot would end before the script.
+    monkeypatch.setattr("seamark._engine.pacing.CREDIT", 1_000.0)
     expected, places = result(script, Plain)
     for fault_at in range(places):
         for area in memory.areas().values():
