@@ -159,7 +159,7 @@ class Writers:
         self.streams.forget_closed(held)
         return found
 
-    def after_earlier_loop(self) -> None:
+    def after_earlier_loop(self, saved: Metadata | None = None) -> None:
         """Gives the code after a finished training loop the files that this loop has written."""
         self.streams.after_earlier_loop(self._position.stage)
         self.updates.give_back(open_for_writing(), self._position.stage)
