@@ -221,6 +221,14 @@ class RecordedTraining(TrainerRecord):
         """Names the files and variables that the user has changed since an earlier job saved its state."""
         return edits_since(self._script, self._event.number, saved_at)
 
+    def lost_streams(self, saved: Metadata, *, has_ended: bool) -> list[str]:
+        """Names the files that were open at the state ``saved``, and whose loss no verdict on this loop would show."""
+        script = self._script
+        is_of_parent = script.parent is not None and saved.get("taken_at", 0.0) < script.parent.at
+        if is_of_parent or script.outputs.script_resumes_itself or (self.is_last_saved and not has_ended):
+            return []
+        return script.outputs.writers.streams.unfinished(map(self._record.absolute, saved.get("streams", ())))
+
     @property
     def attempt_files(self) -> ProvisionalFiles:
         """The files that this attempt's repeated steps change."""

@@ -206,6 +206,7 @@ class Outputs:
     def finish(self, *, is_last_rank: bool) -> None:
         """Settles the files of a finished run. Each rank calls it, and the last one once more."""
         self.logs.flush()
+        self.writers.streams.note_closed()
         self.writers.finish()
         self.aside.settle(is_end=True, of_all_ranks=is_last_rank)
 
@@ -352,7 +353,9 @@ class Outputs:
         if first and kind == "directory" and self.journal.trainings:
             # The restored variables may name it, also on a new host.
             os.makedirs(first, exist_ok=True)
-        return os.path.exists(first) and self.link(path, first)
+        # A host that lacks a file makes it under its first name too, which is the one that later attempts look for.
+        is_made_again = bool(self.journal.trainings) and os.path.isdir(os.path.dirname(first))
+        return (is_made_again or os.path.exists(first)) and self.link(path, first)
 
     def link(self, path: str, first: str) -> bool:
         """Creates ``path`` as a symlink to the earlier output ``first``, and returns whether that succeeded."""
@@ -426,6 +429,8 @@ class Outputs:
         phase = self.position.phase
         stage = self.position.stage
         self.writers.after_write(path, kind, is_new=is_new)
+        if phase is RunPhase.AFTER_LOOP:
+            self.writers.streams.note_closed()
         if kind == "checkpoint" and phase in IN_LOOP:
             script_files.note_checkpoint(path)
         if kind == "checkpoint" or (kind == "text" and (not stage or self.is_own(path))):

@@ -295,6 +295,8 @@ def _classify_writing(run: ScriptRun, path: str, mode: str, caller: str) -> _Ope
         kind = "checkpoint" if path.endswith(STATES) else "binary"
     elif decide(outputs, Operation.CREATE, path) is Action.LINK and outputs.link_to_first_attempts_output(path, kind):
         path = outputs.links[path]
+        # The link has taken the name.
+        mode = mode.replace("x", "w")
     if decide(outputs, Operation.LOOK, path) is Action.HIDE:
         mode = mode.replace("x", "w")
     # A library's binary stream, such as gzip's, can't be continued at any byte.

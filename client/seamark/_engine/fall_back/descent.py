@@ -94,6 +94,10 @@ class ScriptSide:
         """Names the files and variables that the user has changed since an earlier job saved its state."""
         return []
 
+    def lost_streams(self, saved: Metadata, *, has_ended: bool) -> list[str]:
+        """Names the files that were open at the state ``saved``, and whose loss no verdict on this loop would show."""
+        return []
+
     @property
     def attempt_files(self) -> AttemptFiles:
         """The files that this attempt's repeated steps change."""
@@ -114,6 +118,7 @@ class _Knowledge(NamedTuple):
     own_checkpoint: str
     has_loaded_later_files: bool
     edits: list[str]
+    lost_streams: list[str]
     seconds: float
     begins_epoch: bool
     is_storage_away: bool
@@ -175,7 +180,10 @@ class Descent:
         has_other_size = saved.get("generators", (0, world_size()))[1] != world_size()
         self._has_ended = _has_ended(saved)
         self._has_state = newest is not None
-        self._is_on = self._has_state and not (is_asked_for or has_other_size or self._has_ended)
+        streams = sorted({name for each in told for name in each.lost_streams})
+        self._streams = [Obstacle(f"the file {name}, which stays open", Rung.REPLAY, True) for name in streams]
+        is_done = self._has_ended and not streams
+        self._is_on = self._has_state and not (is_asked_for or has_other_size or is_done)
         self._step_of_files = self.newest_step if step_of_files is None else min(step_of_files, self.newest_step)
         self._has_files = self._step_of_files == self.newest_step
         self._are_files_accepted = step_of_files is None
@@ -203,6 +211,7 @@ class Descent:
             own_checkpoint,
             script.has_loaded_later_files,
             edits,
+            script.lost_streams(saved, has_ended=_has_ended(saved)),
             seconds,
             begins_epoch,
             is_storage_away,
@@ -220,7 +229,7 @@ class Descent:
         is_at_origin = self._origin in (None, self._loaded_step)
         return Facts(
             failed=history.failed,
-            obstacles=history.obstacles,
+            obstacles=[*history.obstacles, *self._streams],
             has_anchor=self._anchor_step is not None or self._is_anchor_assumed,
             can_replay=is_at_origin and not self._has_loaded_later_files,
             seconds=self._seconds,

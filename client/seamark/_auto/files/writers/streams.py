@@ -2,21 +2,22 @@
 
 A *stream* is a file that the script holds open at a snapshot, and that is no plain log. Its writer has state of its
 own, and the restarted script would empty the file. So it is a finding of the census, and a resume goes back to before
-it was opened. The file is moved aside before the script runs again. A resume in the middle of it has a known loss, and
-if it stands nevertheless, the earlier part ends up as ``NAME.before-step-N``. A stream that the script has closed is
-complete, and gets its name back.
+it was opened, even if that replays trainings that have ended. The file is moved aside before the script runs again. A
+resume in the middle of it has a known loss, and if it stands nevertheless, the earlier part ends up as
+``NAME.before-step-N``. A stream that the script has closed is complete, and gets its name back.
 """
 
 from __future__ import annotations
 
 import contextlib
 import os
+import sys
 import time
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from pathlib import Path
 
 from seamark._auto.files.aside import Aside
-from seamark._auto.files.writers.open_files import open_for_writing
+from seamark._auto.files.writers.open_files import mapped_for_writing, open_for_writing
 from seamark._auto.files.writers.writings import Writings
 from seamark._auto.record import names
 from seamark._auto.record.pieces import Piece
@@ -79,10 +80,22 @@ class Streams:
         self._open = found
         return sorted(found)
 
+    def note_closed(self) -> None:
+        """Records the streams that the script has closed since the last snapshot, so that they need no replay."""
+        # An exception closes a file before it is complete.
+        if self._open and sys.exception() is None:
+            for path in self._open - open_for_writing().keys() - mapped_for_writing():
+                self._completed(path)
+
+    def unfinished(self, paths: Iterable[str]) -> list[str]:
+        """Names those of the streams ``paths`` that no earlier attempt has completed."""
+        earlier = self._writings.earlier
+        left = (path for path in paths if path in earlier and not earlier[path].is_over)
+        return [shown_path(path) for path in left if self._is_worth_replay(path)]
+
     def openings(self) -> dict[str, tuple[float, int]]:
         """Returns the monotonic time and the step at which each open stream was opened, for the census."""
-        # The diagnostics of a compiled library, such as NCCL, are not worth a replay.
-        paths = (path for path in sorted(self._open) if path in self._seen or ".log" not in os.path.basename(path))
+        paths = filter(self._is_worth_replay, sorted(self._open))
         # The numbers in a name would make a new obstacle of each epoch's file.
         kinds = {self._first_names.setdefault(names.pattern_of(path), path): path for path in paths}
         return {shown_path(first): self._opened.get(path, (0.0, 0)) for first, path in kinds.items()}
@@ -138,6 +151,10 @@ class Streams:
                 f"{some(parts, ', ')}. These lack what the writer had not flushed, and may have repeated steps",
                 tuple(parts),
             )
+
+    def _is_worth_replay(self, path: str) -> bool:
+        """Whether a stream is more than the diagnostics of a compiled library, such as NCCL."""
+        return path in self._seen or ".log" not in os.path.basename(path)
 
     def _is_written(self, path: str, trains_since: float, *, is_own: bool) -> bool:
         """Whether training writes an open file. Many libraries open a dataset for writing, and never change it."""
