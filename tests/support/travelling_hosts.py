@@ -21,25 +21,27 @@ from support.standalone import wait_for
 class TravellingHost:
     """A job on a machine whose working directory is ``home``. It trains from its creation on."""
 
-    def __init__(self, run, home, **order):
+    def __init__(self, run, home, moved=None, **order):
         self.run = run
         self.home = home
-        home.mkdir(exist_ok=True)
+        home.mkdir(parents=True, exist_ok=True)
         run.mkdir(parents=True, exist_ok=True)
         self.memory = HostMemory.private()
         self.ledger = Ledger(self.memory, 1)
         self.sender = sending.Sender(self.memory)
-        self.record = RunRecord({".": str(home)}, "", self.memory, "record")
+        roots = {".": str(home), **(moved or {})}
+        self.record = RunRecord(roots, "", self.memory, "record")
         self.record.places.append(str(run))
-        self.order = OutputOrder(str(run), str(home), "record", {".": str(home)}, states=[f"{run}/loop-1"])
+        self.order = OutputOrder(str(run), str(home), "record", roots, states=[f"{run}/loop-1"])
         self.order = replace(self.order, **{"seed": "own", "keeper": os.getpid(), "copies_all": True, **order})
         self.record.job = f"job {self.order.job_checksum or self.memory.id}"
         earlier = self.record.read()
         knowledge = knowledge_in(earlier, self.record)
         self.whereabouts = FileWhereabouts(self.record, earlier, self.order, self.order.host, None)
         self.tails = []
+        order = self.order
         self.arrival = arrival.Arrival(
-            self.ledger, str(run), str(home), knowledge, self.order.included, self.tails.extend, self.order.job_checksum
+            self.ledger, str(run), str(home), knowledge, order.included, self.tails.extend, order.job_checksum, moved
         )
         self.begin_training()
 

@@ -12,7 +12,7 @@ from seamark._auto.record import finished
 from seamark._auto.record.events import Event, read_events
 from seamark._auto.record.parent import Parent, dead_ends_in
 from seamark._auto.sync.lists import OutputEntry, OutputList, Shelf
-from seamark._auto.sync.saved_states import last_lists
+from seamark._auto.sync.saved_states import stored_lists
 from seamark._auto.sync.unpacking import Unpacker, downloads, is_valid
 from seamark._base import urls
 from seamark._base.exceptions import RestartAbort
@@ -62,7 +62,7 @@ def read_run(directory: str) -> StoredRun:
     """Reads what is known of a run besides its checkpoints. Raises an OSError if that fails."""
     outputs = {}
     damaged_lists = []
-    for host, name in last_lists(directory).items():
+    for host, name in stored_lists(directory).items():
         try:
             if name:
                 outputs[host] = Shelf(directory, host).read(name)

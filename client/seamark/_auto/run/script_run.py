@@ -323,8 +323,9 @@ class ScriptRun:
     def _restore_outputs_of(self, parent: Parent) -> None:
         if COPY_OUTPUTS.read() is not False:
             try:
+                moment = len(parent.loops) - 1, parent.step
                 with self.record.locked():
-                    restored = restore_outputs_of(parent.run, self.record.roots["."])
+                    restored = restore_outputs_of(parent.run, moment, self.record.roots["."])
                 if self.travel and restored:
                     self.travel.adopt(self.directory, restored)
             except OSError as error:

@@ -12,7 +12,7 @@ import os
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 
 from seamark._auto.files.appends import without_ranges_of
-from seamark._auto.record.names import is_below
+from seamark._auto.record.names import absolute, is_below, portable
 from seamark._auto.sync import choice, disks, lists, saved_states
 from seamark._auto.sync.ledger import Holdings, Ledger, Restored
 from seamark._auto.sync.lists import ListName, Moment, OutputEntry, OutputList, Shelf
@@ -47,13 +47,14 @@ def own_place(environ: Mapping[str, str]) -> tuple[int, int]:
 class Arrival:
     """Restores the outputs of the run in ``directory``, for a script that has started in ``working``.
 
-    A list may name any directory. So one outside of ``working``, or behind a symlink that leads out of it, is written
-    to only when the user or the script names it.
+    A list may name any directory. So one outside of ``working``, or behind a symlink that leads out of it, is changed
+    only when the user or the script names it.
 
     Args:
         included: the paths that the user has added to the outputs.
         adopt_tails: gets the ``tails`` of a list, if some of its files are on this host already.
         job: the checksum by which lists name this job.
+        moved: as in an ``OutputOrder``.
     """
 
     def __init__(
@@ -65,6 +66,7 @@ class Arrival:
         included: Collection[str] = (),
         adopt_tails: Callable[[list[str]], object] = bool,
         job: int = 0,
+        moved: Mapping[str, str] | None = None,
     ) -> None:
         self._ledger = ledger
         self._directory = directory
@@ -73,6 +75,7 @@ class Arrival:
         self._included = included
         self._adopt_tails = adopt_tails
         self._job = job
+        self._moved = moved or {}
         self._named: list[str] = []
         self._restored = Restored()
         self._held = Holdings(directory)
@@ -151,6 +154,7 @@ class Arrival:
                     self._held.absent_roots.remove(root)
                     restorer = self._restorer(Shelf(self._directory, host), OutputList())
                     restorer.write(root, restorer.compare(root, inside))
+                    self._remove_outdated(restorer, _inside(self._held.removed, root))
                     self._keep()
 
     def _is_named_by(self, path: str, root: str) -> bool:
@@ -175,7 +179,7 @@ class Arrival:
             newest: the moment from which the run would like to resume.
             has_stayed, has_written: whether this disk has computed that state, and whether the host has any outputs.
         """
-        read = functools.cache(functools.partial(_read, shelf))
+        read = functools.cache(functools.partial(self._read, shelf))
         # A job may have written a later list, and no checkpoint for it.
         last = next(filter(None, map(read, sorted(names, reverse=True))), OutputList())
         has_stayed = has_stayed or (bool(last.roots) and all(self._is_at_home(last, root) for root in last.roots))
@@ -203,6 +207,14 @@ class Arrival:
             outputs = (latest and read(latest)) or OutputList()
             self._restore_list(shelf, outputs, last, is_at_home=has_stayed)
             self._held.unsent += [path for path in outputs.missing if os.path.lexists(self._real(path))]
+
+    def _read(self, shelf: Shelf, name: ListName) -> OutputList | None:
+        """Returns a list with the paths of this copy of the project, or None if it is damaged."""
+        try:
+            outputs = shelf.read(name)
+        except DamagedObject:
+            return None
+        return outputs.renamed(functools.partial(absolute, roots=self._moved)) if self._moved else outputs
 
     def _torn_files(self, outputs: OutputList) -> list[str]:
         """Names the files that were being written when they were uploaded, and that a resume would leave so."""
@@ -237,11 +249,18 @@ class Arrival:
             self._restore_root(restorer, root, inside, is_at_home=is_root_at_home)
         if not restorer.damaged:
             removed = {path: each for path, each in outputs.removed.items() if self._may_remove(path, each)}
-            restorer.remove_outdated(removed)
+            self._held.removed |= removed
+            self._remove_outdated(restorer, removed)
         # The bytes of a file that this machine had before are not the run's.
-        self._adopt_tails(without_ranges_of(self._restored.not_continued, last.tails))
+        not_continued = [portable(path, self._moved) for path in self._restored.not_continued]
+        self._adopt_tails(without_ranges_of(not_continued, last.tails))
         self._restored.left_out += outputs.left_out
         return restorer
+
+    def _remove_outdated(self, restorer: Restorer, paths: Iterable[str]) -> None:
+        """Deletes what this host still has of removed outputs, except in the directories that wait to be named."""
+        waiting = tuple(f"{root}/" for root in self._restored.waiting)
+        restorer.remove_outdated({path: self._held.removed[path] for path in paths if not path.startswith(waiting)})
 
     def _may_remove(self, path: str, entry: OutputEntry) -> bool:
         is_in_root = any(path.startswith(f"{root}/") for root in self._held.roots)
@@ -305,7 +324,7 @@ class Arrival:
         is_named = not is_fit or self._is_included(root) or any(is_below(place, each) for each in self._named)
         if is_named or is_below(os.path.realpath(place), self._working):
             restorer.write(root, wanted)
-        elif wanted:
+        elif wanted or any(os.path.lexists(self._real(path)) for path in _inside(restorer.outputs.removed, root)):
             restorer.verify(wanted)
             self._held.absent |= {path: entry for path, (entry, _) in wanted.items()}
             self._held.absent_roots.append(root)
@@ -371,14 +390,6 @@ class Arrival:
                 f"the run's files in {listed(restored.waiting)} are not restored until the script writes there. If it "
                 "reads them first, name that directory with --include-output"
             )
-
-
-def _read(shelf: Shelf, name: ListName) -> OutputList | None:
-    """Returns a list, or None if it is damaged."""
-    try:
-        return shelf.read(name)
-    except DamagedObject:
-        return None
 
 
 def _is_plain(path: str) -> bool:

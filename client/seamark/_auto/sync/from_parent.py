@@ -6,7 +6,7 @@ import os
 
 from seamark._auto.sync import saved_states
 from seamark._auto.sync.arrival import is_allowed, own_place
-from seamark._auto.sync.lists import Shelf
+from seamark._auto.sync.lists import Moment, Shelf
 from seamark._auto.sync.unpacking import Unpacker
 from seamark._base.shell import seamark_command
 from seamark._base.shown_paths import shown_path
@@ -15,14 +15,14 @@ from seamark._objects.chunks import DamagedObject
 from seamark._worker.connection.notices import print_line, some, tell_user
 
 
-def restore_outputs_of(parent: str, working: str) -> list[str]:
-    """Restores the outputs of the run in ``parent`` below ``working``. Raises an OSError if a store or a disk fails.
+def restore_outputs_of(parent: str, moment: Moment, working: str) -> list[str]:
+    """Restores below ``working`` the outputs that the run in ``parent`` had at ``moment``.
 
-    Returns the files that were written, as lists of outputs name them.
+    Returns the files that were written, as lists of outputs name them. Raises an OSError if a store or a disk fails.
     """
     (host, hosts), written, missing = own_place(os.environ), list[str](), list[str]()
     with writing():
-        for other, name in saved_states.last_lists(parent).items():
+        for other, name in saved_states.stored_lists(parent, moment).items():
             if name is None or other % hosts != host:
                 continue
             try:

@@ -17,7 +17,7 @@ import json
 import os
 import re
 import zlib
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import Any, Literal, NamedTuple
 
 import msgspec
@@ -79,6 +79,8 @@ class OutputEntry(msgspec.Struct, array_like=True, frozen=True, omit_defaults=Tr
 class OutputList(msgspec.Struct):
     """The outputs of one host. A path below the working directory begins with ``./``, and any other is absolute.
 
+    A stored list names a folder that has moved with the project as the run's record does: by its first path.
+
     Attributes:
         at: when the list was written.
         roots: the directories that hold the entries.
@@ -108,6 +110,23 @@ class OutputList(msgspec.Struct):
     def chunks(self) -> set[str]:
         """The names of all chunks that the list needs: the contents and the pages."""
         return {chunk for entry in self.entries.values() for chunk in entry.chunks}.union(self.pages)
+
+    def renamed(self, rename: Callable[[str], str]) -> OutputList:
+        """Returns a copy in which each path is the result of ``rename``."""
+
+        def with_new_keys[T](values: dict[str, T]) -> dict[str, T]:
+            return {rename(path): value for path, value in values.items()}
+
+        return replace(
+            self,
+            roots=[*map(rename, self.roots)],
+            entries=with_new_keys(self.entries),
+            missing=[*map(rename, self.missing)],
+            disks=with_new_keys(self.disks),
+            left=with_new_keys(self.left),
+            removed=with_new_keys(self.removed),
+            left_out=[*map(rename, self.left_out)],
+        )
 
 
 class ListPage(msgspec.Struct):

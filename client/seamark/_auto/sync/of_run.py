@@ -105,7 +105,7 @@ class Travel:
             knowledge = knowledge_in(earlier, self._record)
             adopt = Appends(self._record).adopt
             self._arrival = Arrival(
-                self.ledger, directory, order.working, knowledge, order.included, adopt, order.job_checksum
+                self.ledger, directory, order.working, knowledge, order.included, adopt, order.job_checksum, order.moved
             )
             words = (word.rpartition("=")[2] for word in self._command[1:])
             named = [os.path.abspath(word) for word in words if word and "\0" not in word]

@@ -62,6 +62,11 @@ class OutputOrder(msgspec.Struct):
     sends_outputs: bool = True
     sends_compile_cache: bool = False
 
+    @property
+    def moved(self) -> dict[str, str]:
+        """Maps the first path of each outside folder that has moved with the project to its present one."""
+        return {name: root for name, root in self.roots.items() if os.path.isabs(name)}
+
     def check_owner(self) -> None:
         """Raises an OSError if a newer job has taken the run over."""
         if self.states and (store := store_at(self.states[-1])):

@@ -170,7 +170,6 @@ class Restorer:
     def remove_outdated(self, removed: Mapping[str, OutputEntry]) -> None:
         """Deletes the stored versions that this host still has of outputs which the script has removed elsewhere."""
         for path, entry in sorted(removed.items(), reverse=True):
-            self.held.removed[path] = entry
             place = self._absolute(path)
             with contextlib.suppress(OSError):
                 if entry.kind == "directory":

@@ -34,9 +34,15 @@ def wanted_moment(states: Sequence[str]) -> Moment | None:
     return None if has_gone_back else (len(states) - 1, step)
 
 
-def last_lists(run: str) -> dict[int, ListName | None]:
-    """Returns the last list of each host that the last job of the ``run`` had; None for a host without one."""
-    return lists_of_hosts({shelf.host: shelf.names() for shelf in shelves_of(run)}, None)
+def stored_lists(run: str, moment: Moment | None = None) -> dict[int, ListName | None]:
+    """Returns the list of each host of the ``run``, or None for a host without one.
+
+    Args:
+        moment: the checkpoint whose lists are wanted. If it has none, the next ones stand in. None means the last.
+    """
+    names = {shelf.host: shelf.names() for shelf in shelves_of(run)}
+    later = (name.moment for own in names.values() for name in own if moment and name.moment >= moment)
+    return lists_of_hosts(names, min(later, default=None))
 
 
 def _complete_steps(state: str) -> set[int]:

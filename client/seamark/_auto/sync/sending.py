@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import os
 import stat
 import time
@@ -14,7 +15,7 @@ from msgspec.structs import replace
 
 from seamark._auto.files.appends import Appends
 from seamark._auto.files.series import CLOCK_TICK
-from seamark._auto.record.names import is_below
+from seamark._auto.record.names import is_below, portable
 from seamark._auto.sync import choice, disks, lists, saved_states, secret_files
 from seamark._auto.sync.comparing import has_chunk, stamp_of
 from seamark._auto.sync.ledger import Ledger
@@ -340,6 +341,8 @@ class Sender:
             removed=held.removed,
             left_out=sorted({*map(survey.portable, survey.findings.secrets | survey.findings.left_out), *self._denied}),
         )
+        if order.moved:
+            outputs = outputs.renamed(functools.partial(portable, roots=order.moved))
         intact = [chunks for each, chunks in self._lists.items() if each not in self._damaged]
         self._shelf.write(name, outputs, intact)
         assert self._stored is not None

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from seamark._auto.files.appends import Appends
 from seamark._auto.files.aside import Aside
-from seamark._auto.sync import choice, disks, lists, unpacking
+from seamark._auto.sync import choice, disks, from_parent, lists, unpacking
 from seamark._auto.sync.ledger import Mark, training_periods
 from seamark._auto.sync.lists import CHUNK_BYTES, ListName, OutputEntry, Shelf
 from seamark._objects.store import StoreError
@@ -480,6 +480,50 @@ def test_a_directory_outside_is_restored_when_the_script_names_it(machine, tmp_p
         assert not out.exists()
         second.arrival.before_write(f"{out}/log.txt")
     assert [(path.name, path.read_bytes()) for path in out.iterdir()] == [("best.pt", b"data")]
+
+
+def test_a_copy_of_a_project_gets_its_own_outside_folder(machine, tmp_path):
+    logs = {name: tmp_path / name / "logs" for name in "abc"}
+
+    def copy(name):
+        return machine(f"{name}/src", moved={str(logs["a"]): str(logs[name])}, named=[str(logs[name])])
+
+    first = machine("a/src", named=[str(logs["a"])])
+    first.write(logs["a"] / "1.pt", b"1")
+    first.checkpoint(1)
+    second = copy("b").resume(1, named=[str(logs["b"])])
+    (logs["b"] / "1.pt").unlink()
+    second.write(logs["b"] / "2.pt", b"2")
+    second.checkpoint(2)
+    shutil.copytree(tmp_path / "a", tmp_path / "c")
+    copy("c").resume(2, named=[str(logs["c"])])
+    assert {name: os.listdir(folder) for name, folder in logs.items()} == {"a": ["1.pt"], "b": ["2.pt"], "c": ["2.pt"]}
+
+
+def test_nothing_is_deleted_in_a_directory_outside_until_the_script_names_it(machine, tmp_path):
+    out = tmp_path / "scratch/out"
+    first = machine("a", named=[str(out)])
+    old = first.write(out / "old.pt", b"old")
+    first.checkpoint(1)
+    second = machine("b", named=[str(out)]).resume(1, named=[str(out)])
+    old.unlink()
+    second.checkpoint(2)
+    old.write_bytes(b"old")
+    third = machine("c").resume(2)
+    assert old.exists()
+    third.arrival.before_write(f"{out}/log.txt")
+    assert not old.exists()
+
+
+@pytest.mark.parametrize(("step", "best"), [(2, b"2"), (3, b"4"), (4, b"4"), (7, b"6")])
+def test_a_run_with_a_parent_gets_the_files_of_the_step_that_it_starts_from(machine, tmp_path, step, best):
+    parent = machine("a")
+    for saved in (2, 4, 6):
+        parent.write("best.pt", b"%d" % saved)
+        parent.checkpoint(saved)
+    (home := tmp_path / "b").mkdir()
+    assert from_parent.restore_outputs_of(str(parent.run), (0, step), str(home)) == ["./best.pt"]
+    assert (home / "best.pt").read_bytes() == best
 
 
 def test_one_host_takes_over_the_outputs_of_two(machine, told):
