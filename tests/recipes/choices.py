@@ -117,8 +117,8 @@ _WRITERS = (
 )
 OUTPUTS = {"writer": _WRITERS.split(), "second_writer": _WRITERS.split(), "machines": ["same", "bucket", "directory"]}
 """The choices that only `outputs_of` draws. Unless ``machines`` is "same", it is all that the next job inherits."""
-WITHIN_A_JOB = ["tee", "tee_unbuffered", "rm_rf"]
-"""The shells that a second job can't continue, because their own commands would run again."""
+WITHIN_A_JOB = ["tee", "tee_unbuffered"]
+"""The shells that no second job is drawn for. Their logs don't travel, and get the output of its setup again."""
 _FILE_HABITS = {
     "rank_file": "no plain pid time",
     "text_log": "no reopened kept logging",
@@ -127,7 +127,7 @@ _FILE_HABITS = {
     "foreign_line": "no after_sigterm after_kill",
     "cut_save": "no periodic emergency",
     "cut_write": " ".join(map(str, range(1, 61))),
-    "shell": " ".join(["no", *WITHIN_A_JOB, "in_a_row"]),
+    "shell": " ".join(["no", *WITHIN_A_JOB, "rm_rf", "in_a_row"]),
 }
 FILE_HABITS = {name: values.split() for name, values in _FILE_HABITS.items()}
 """The choices that only file_habits.py draws."""
@@ -280,7 +280,7 @@ _CONFLICTS = {
     "foreign_line=after_kill": "failure=no failure=exception failure=sigterm",
     "shell": " ".join(["device", *IN_USE, *FULL_HOST]),
     **{f"shell={shell}": _SECOND_JOB for shell in WITHIN_A_JOB},
-    "shell=rm_rf": f"{_SECOND_JOB} output=no output=numbered output=dated",
+    "shell=rm_rf": "output=no output=numbered output=dated",
     # Each training needs a folder and a seed of its own.
     "shell=in_a_row": "output=no split",
 }

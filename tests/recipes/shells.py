@@ -7,7 +7,7 @@ import shlex
 import sys
 from pathlib import Path
 
-from recipes.choices import WITHIN_A_JOB, Recipe
+from recipes.choices import Recipe
 from recipes.records import records
 
 LOG = "train.log"
@@ -25,7 +25,8 @@ def shell_script_of(recipe: Recipe) -> str:
     if recipe["parallelism"] != "no":
         python += f" {TWO_RANKS}"
     lines = ["set -eo pipefail"]
-    if recipe["shell"] in WITHIN_A_JOB:
+    # Each further job runs the shell from its start.
+    if recipe["machines"] == "same" and "sigterm" not in (recipe["failure"], recipe["second_failure"]):
         lines.append("echo started >> shell.txt")
     lines.append(COMMANDS[recipe["shell"]].format(python=python, log=LOG))
     return "".join(f"{line}\n" for line in lines)
