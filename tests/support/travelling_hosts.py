@@ -41,7 +41,14 @@ class TravellingHost:
         self.tails = []
         order = self.order
         self.arrival = arrival.Arrival(
-            self.ledger, str(run), str(home), knowledge, order.included, self.tails.extend, order.job_checksum, moved
+            self.ledger,
+            str(run),
+            str(home),
+            knowledge,
+            order.included,
+            self.tails.extend,
+            order.job_checksum,
+            moved=moved,
         )
         self.begin_training()
 

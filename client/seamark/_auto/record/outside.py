@@ -47,10 +47,23 @@ def with_moved(roots: Mapping[str, str], events: list[Event]) -> dict[str, str]:
     for note in only(Note, events):
         if note.name == OUTSIDE:
             folder, relative, is_relative = note.value
-            here = os.path.normpath(os.path.join(roots["."], relative))
+            here = _beside(roots, relative)
             if here != folder and (is_relative or _has_copies(folder, here, events)):
                 moved[folder] = here
     return {**roots, **moved}
+
+
+def left_behind(roots: Mapping[str, str], events: list[Event]) -> set[str]:
+    """Returns the recorded folders that have not followed the working directory, given a result of `with_moved`.
+
+    They may be those of a copy's original.
+    """
+    folders = (note.value for note in only(Note, events) if note.name == OUTSIDE)
+    return {folder for folder, relative, _ in folders if _beside(roots, relative) != folder} - roots.keys()
+
+
+def _beside(roots: Mapping[str, str], relative: str) -> str:
+    return os.path.normpath(os.path.join(roots["."], relative))
 
 
 def _has_copies(folder: str, here: str, events: list[Event]) -> bool:

@@ -16,6 +16,7 @@ from collections.abc import Collection, Iterable, Iterator
 from seamark._auto.files.journal import NO_OUTPUT, Journal, outermost
 from seamark._auto.record.events import Event, RunRecord, Writing, only
 from seamark._auto.record.names import DIRECTORY, checksum
+from seamark._checkpoint_files.saving import writing
 
 MOST_FILES = 20_000
 """Limits the time that the links add to a restart. One further file gets a symlink, and stands for the rest."""
@@ -71,6 +72,20 @@ class HeldFiles:
                     lost.append(path)
         return sorted(lost)
 
+    @contextlib.contextmanager
+    def following(self) -> Iterator[None]:
+        """Lets the links follow the files that the block replaces or removes, so that `restore` does not undo that."""
+        with self._locked():
+            links = self.links()
+            before = {path: _inode_of(path) for path in links.values()}
+            try:
+                yield
+            finally:
+                for link, path in links.items():
+                    if _inode_of(path) != before[path]:
+                        with contextlib.suppress(OSError):
+                            _link_again(path, link)
+
     def links(self) -> dict[str, str]:
         """Maps each link to the path of its file."""
         links = (os.path.join(folder, name) for folder, _, names in os.walk(self._folder) for name in names)
@@ -88,7 +103,9 @@ class HeldFiles:
             with contextlib.suppress(OSError):
                 descriptor = os.open(self._folder, os.O_RDONLY)
                 stack.callback(os.close, descriptor)
-                fcntl.flock(descriptor, fcntl.LOCK_EX)
+                # Another rank may be downloading the run's files.
+                with writing():
+                    fcntl.flock(descriptor, fcntl.LOCK_EX)
             yield
 
 
@@ -123,6 +140,12 @@ def _link(path: str, link: str, *, is_hard: bool) -> None:
 def _link_again(path: str, link: str) -> None:
     os.unlink(link)
     _link(path, link, is_hard=True)
+
+
+def _inode_of(path: str) -> int | None:
+    with contextlib.suppress(OSError):
+        return os.lstat(path).st_ino
+    return None
 
 
 def _is_replaced(link: str, path: str, since: float) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import atexit
+import contextlib
 import os
 import re
 import signal
@@ -237,7 +238,8 @@ class ScriptRun:
         if number and os.environ.get(CHECKPOINT_DIR):
             self.travel = Travel(record, area, number, self._argv)
             if any(note.name == TRAVELS for note in only(Note, earlier)):
-                self.travel.restore(self.directory, [states[each] for each in sorted(states)], earlier)
+                with self._restoring_outputs():
+                    self.travel.restore(self.directory, [states[each] for each in sorted(states)], earlier)
         inherited = self._inherit(events, number) if number else []
         if self.parent and not is_in_memory and not any(map(directory.saved_at, states.values())):
             self._restore_outputs_of(self.parent)
@@ -270,6 +272,10 @@ class ScriptRun:
             held.restore(Journal(earlier, self.record.absolute), self.began_at)
         else:
             held.release()
+
+    def _restoring_outputs(self) -> contextlib.AbstractContextManager[None]:
+        """Returns the context in which stored outputs may replace the held files."""
+        return self._held.following() if self._held else contextlib.nullcontext()
 
     def _restore_files(self) -> list[str]:
         """Restores what other programs have removed during the setup code, and returns the files that are lost."""
@@ -339,9 +345,11 @@ class ScriptRun:
             self._from_parent = None
 
     def _restore_directory(self, path: str) -> None:
-        assert self.travel is not None
+        if not (self.travel and self.travel.waits_for(path)):
+            return
         try:
-            self.travel.before_write(path)
+            with self._restoring_outputs():
+                self.travel.before_write(path)
         except (RestartAbort, StoreError) as error:
             abort = error if isinstance(error, RestartAbort) else abort_after(error, str(error))
             abort_job(abort)

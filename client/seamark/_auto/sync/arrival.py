@@ -47,14 +47,15 @@ def own_place(environ: Mapping[str, str]) -> tuple[int, int]:
 class Arrival:
     """Restores the outputs of the run in ``directory``, for a script that has started in ``working``.
 
-    A list may name any directory. So one outside of ``working``, or behind a symlink that leads out of it, is changed
-    only when the user or the script names it.
+    A list may name any directory. So one outside of ``working``, or behind a symlink that leads out of it, is written
+    to only when the user or the script names it.
 
     Args:
         included: the paths that the user has added to the outputs.
         adopt_tails: gets the ``tails`` of a list, if some of its files are on this host already.
         job: the checksum by which lists name this job.
         moved: as in an ``OutputOrder``.
+        left_behind: the folders that may belong to another copy of the project. Nothing is deleted in them.
     """
 
     def __init__(
@@ -66,7 +67,9 @@ class Arrival:
         included: Collection[str] = (),
         adopt_tails: Callable[[list[str]], object] = bool,
         job: int = 0,
+        *,
         moved: Mapping[str, str] | None = None,
+        left_behind: Collection[str] = (),
     ) -> None:
         self._ledger = ledger
         self._directory = directory
@@ -76,6 +79,7 @@ class Arrival:
         self._adopt_tails = adopt_tails
         self._job = job
         self._moved = moved or {}
+        self._left_behind = left_behind
         self._named: list[str] = []
         self._restored = Restored()
         self._held = Holdings(directory)
@@ -144,7 +148,7 @@ class Arrival:
 
     def before_write(self, path: str) -> None:
         """Restores the directory ``path``, or the one that holds it, if that has waited for the script to name it."""
-        for root in [each for each in self._restored.waiting if self._is_named_by(path, each)]:
+        for root in self.roots_waiting_for(path):
             with writing(), self._ledger.locked():
                 self._restored, self._held = self._ledger.restored(), self._ledger.holdings(self._directory)
                 if (host := self._restored.waiting.pop(root, None)) is not None:
@@ -154,8 +158,11 @@ class Arrival:
                     self._held.absent_roots.remove(root)
                     restorer = self._restorer(Shelf(self._directory, host), OutputList())
                     restorer.write(root, restorer.compare(root, inside))
-                    self._remove_outdated(restorer, _inside(self._held.removed, root))
                     self._keep()
+
+    def roots_waiting_for(self, path: str) -> list[str]:
+        """Returns the directories that `before_write` would restore."""
+        return [root for root in self._restored.waiting if self._is_named_by(path, root)]
 
     def _is_named_by(self, path: str, root: str) -> bool:
         if root.startswith("./"):
@@ -196,7 +203,9 @@ class Arrival:
                 continue
             if self._restore_whole(shelf, outputs, last, has_stayed=has_stayed):
                 self._held.sent = name.moment
-                self._limit_to(name.moment if is_limited else None)
+                if is_limited:
+                    self._restored.lists.append((shelf.host, name))
+                    self._limit_to(name.moment)
                 return
             # A disk that lacks a file is no better than a new one.
             has_stayed = False
@@ -249,22 +258,17 @@ class Arrival:
             self._restore_root(restorer, root, inside, is_at_home=is_root_at_home)
         if not restorer.damaged:
             removed = {path: each for path, each in outputs.removed.items() if self._may_remove(path, each)}
-            self._held.removed |= removed
-            self._remove_outdated(restorer, removed)
+            restorer.remove_outdated(removed)
         # The bytes of a file that this machine had before are not the run's.
         not_continued = [portable(path, self._moved) for path in self._restored.not_continued]
         self._adopt_tails(without_ranges_of(not_continued, last.tails))
         self._restored.left_out += outputs.left_out
         return restorer
 
-    def _remove_outdated(self, restorer: Restorer, paths: Iterable[str]) -> None:
-        """Deletes what this host still has of removed outputs, except in the directories that wait to be named."""
-        waiting = tuple(f"{root}/" for root in self._restored.waiting)
-        restorer.remove_outdated({path: self._held.removed[path] for path in paths if not path.startswith(waiting)})
-
     def _may_remove(self, path: str, entry: OutputEntry) -> bool:
         is_in_root = any(path.startswith(f"{root}/") for root in self._held.roots)
-        return is_in_root and _is_plain(path) and is_allowed(path, entry)
+        is_left_behind = any(is_below(path, folder) for folder in self._left_behind)
+        return is_in_root and not is_left_behind and _is_plain(path) and is_allowed(path, entry)
 
     def _restorer(self, shelf: Shelf, outputs: OutputList, last: OutputList | None = None) -> Restorer:
         return Restorer(shelf, self._working, self._knowledge, self._held, self._restored, outputs, last or outputs)
@@ -324,7 +328,7 @@ class Arrival:
         is_named = not is_fit or self._is_included(root) or any(is_below(place, each) for each in self._named)
         if is_named or is_below(os.path.realpath(place), self._working):
             restorer.write(root, wanted)
-        elif wanted or any(os.path.lexists(self._real(path)) for path in _inside(restorer.outputs.removed, root)):
+        elif wanted:
             restorer.verify(wanted)
             self._held.absent |= {path: entry for path, (entry, _) in wanted.items()}
             self._held.absent_roots.append(root)
@@ -348,7 +352,7 @@ class Arrival:
     # --- at the resume -------------------------------------------------------------------------------------
 
     def resume(self, moment: Moment, logs: Mapping[str, int], cut: Callable[[str, int, int], object]) -> list[str]:
-        """Takes restored logs back to the state at ``moment``, and names the outputs that this host has not got.
+        """Takes restored files back to the state at ``moment``, and names the outputs that this host has not got.
 
         Args:
             logs: the sizes of this rank's logs at that moment, by their paths.
@@ -360,8 +364,11 @@ class Arrival:
         if not (restored := self._ledger.restored()).roots:
             return []
         if restored.resumed_at is None:
-            with contextlib.suppress(OSError), self._ledger.locked():
-                (restored := self._ledger.restored()).resumed_at = moment
+            with contextlib.suppress(OSError), writing(), self._ledger.locked():
+                restored = self._restored = self._ledger.restored()
+                if restored.resumed_at is None and any(name.moment > moment for _, name in restored.lists):
+                    self._go_back_to(moment)
+                restored.resumed_at = moment
                 self._ledger.keep(restored)
         if restored.resumed_at != moment:
             return []
@@ -373,6 +380,23 @@ class Arrival:
         for warning in self._warnings(restored):
             tell_user(warning)
         return [*map(self._real, restored.not_continued)]
+
+    def _go_back_to(self, moment: Moment) -> None:
+        """Restores the files of an earlier checkpoint than `restore` has expected, as after damage in a tensor."""
+        self._held = self._ledger.holdings(self._directory)
+        for host, name in self._restored.lists:
+            shelf = Shelf(self._directory, host)
+            # With the later files, the run is no worse off than on its old machine.
+            with contextlib.suppress(OSError, DamagedObject):
+                earlier = choice.latest_until(shelf.names(), moment)
+                if earlier and earlier.moment == moment and (outputs := self._read(shelf, earlier)):
+                    self._limit_to(moment)
+                    self._held.sent = None
+                    restorer = self._restorer(shelf, outputs, self._read(shelf, name))
+                    for root, inside in self._by_root(outputs).items():
+                        if root in self._held.roots and root not in self._restored.waiting:
+                            restorer.go_back(root, {p: each for p, each in inside.items() if self._is_allowed(p, each)})
+        self._keep()
 
     def _warnings(self, restored: Restored) -> Iterator[str]:
         def listed(paths: Iterable[str]) -> str:

@@ -11,7 +11,7 @@ import msgspec
 
 from seamark._auto.files.series import CLOCK_TICK
 from seamark._auto.files.write_log import WriteLog
-from seamark._auto.sync.lists import Moment, OutputEntry, decoded, encoded
+from seamark._auto.sync.lists import ListName, Moment, OutputEntry, decoded, encoded
 from seamark._auto.sync.ownership import Sightings
 from seamark._auto.sync.selection import Period
 from seamark._worker.host.host_memory import HostMemory
@@ -60,6 +60,7 @@ class Restored(msgspec.Struct):
     Attributes:
         place: the host's index and the number of hosts for which they were restored.
         limit: the last moment whose files this host has, until the run has trained on from there; None if it has all.
+        lists: the lists that a new disk has got, each with the host that has stored it.
         roots: the directories whose files were compared with a list.
         waiting: the directories that the script has not named yet, each with the host whose list has it.
         sizes: the size of each restored file.
@@ -71,6 +72,7 @@ class Restored(msgspec.Struct):
 
     place: tuple[int, int] | None = None
     limit: Moment | None = None
+    lists: list[tuple[int, ListName]] = []
     roots: list[str] = []
     waiting: dict[str, int] = {}
     sizes: dict[str, int] = {}

@@ -21,6 +21,7 @@ from seamark._auto.files.writers.open_files import open_for_writing
 from seamark._auto.files.writers.writings import Writings
 from seamark._auto.record.events import Event, RunRecord, Writing, Wrote, only
 from seamark._auto.record.names import checksum
+from seamark._auto.record.outside import left_behind
 from seamark._auto.sync import choice, compile_cache, secret_files
 from seamark._auto.sync.arrival import Arrival, own_place
 from seamark._auto.sync.ledger import Ledger, Mark
@@ -105,7 +106,15 @@ class Travel:
             knowledge = knowledge_in(earlier, self._record)
             adopt = Appends(self._record).adopt
             self._arrival = Arrival(
-                self.ledger, directory, order.working, knowledge, order.included, adopt, order.job_checksum, order.moved
+                self.ledger,
+                directory,
+                order.working,
+                knowledge,
+                order.included,
+                adopt,
+                order.job_checksum,
+                moved=order.moved,
+                left_behind=left_behind(order.roots, earlier),
             )
             words = (word.rpartition("=")[2] for word in self._command[1:])
             named = [os.path.abspath(word) for word in words if word and "\0" not in word]
@@ -124,6 +133,10 @@ class Travel:
             held = self.ledger.holdings(directory)
             held.unsent += paths
             self.ledger.keep(held)
+
+    def waits_for(self, path: str) -> bool:
+        """Whether `before_write` has anything to restore for ``path``."""
+        return bool(self._arrival and self._arrival.roots_waiting_for(path))
 
     def before_write(self, path: str) -> None:
         """Restores an output directory outside of the working directory, when the script first writes to it."""

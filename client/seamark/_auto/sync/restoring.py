@@ -94,9 +94,12 @@ class Restorer:
                 wanted[path] = entry, version
         return wanted
 
+    def _is_log(self, path: str, entry: OutputEntry) -> bool:
+        return entry.is_open or path.endswith(LOGS) or self.knowledge.is_log(self._absolute(path))
+
     def _version_of(self, path: str, entry: OutputEntry) -> FileVersion:
         place = self._absolute(path)
-        is_log = entry.is_open or path.endswith(LOGS) or self.knowledge.is_log(place)
+        is_log = self._is_log(path, entry)
         if later := self.newest.entries.get(path):
             entry = replace(entry, earlier=(*entry.earlier, later.version))
         with contextlib.suppress(OSError):
@@ -154,6 +157,24 @@ class Restorer:
         self._tell(base, [path for path in first if outcomes.get(path.removeprefix(prefix)) == "written"], wanted)
         self._name_both(moved, list(beside.values()))
 
+    def go_back(self, root: str, entries: Mapping[str, OutputEntry]) -> None:
+        """Writes the entries that ``newest`` has replaced or removed, after that list was restored.
+
+        The setup code has run since, so a file that it has changed, removed or opened stays as it is. Logs are cut.
+        """
+        writers = disks.writers("", -1)
+        are_open = writers.own | writers.others
+        wanted: Wanted = {}
+        for path, entry in entries.items():
+            place = self._absolute(path)
+            if self._is_log(path, entry) or os.path.realpath(place) in are_open or _database_of(path):
+                continue
+            version = self._version_of(path, entry)
+            is_removed = version is FileVersion.MISSING and path not in self.newest.entries
+            if is_removed or version is FileVersion.REPLACEABLE:
+                wanted[path] = entry, version
+        self.write(root, wanted)
+
     def verify(self, wanted: Wanted) -> None:
         """Looks for damage in a result of `compare` that is written only later."""
         files = {path: entry for path, (entry, _) in wanted.items() if is_valid("file", entry)}
@@ -170,6 +191,7 @@ class Restorer:
     def remove_outdated(self, removed: Mapping[str, OutputEntry]) -> None:
         """Deletes the stored versions that this host still has of outputs which the script has removed elsewhere."""
         for path, entry in sorted(removed.items(), reverse=True):
+            self.held.removed[path] = entry
             place = self._absolute(path)
             with contextlib.suppress(OSError):
                 if entry.kind == "directory":

@@ -500,21 +500,6 @@ def test_a_copy_of_a_project_gets_its_own_outside_folder(machine, tmp_path):
     assert {name: os.listdir(folder) for name, folder in logs.items()} == {"a": ["1.pt"], "b": ["2.pt"], "c": ["2.pt"]}
 
 
-def test_nothing_is_deleted_in_a_directory_outside_until_the_script_names_it(machine, tmp_path):
-    out = tmp_path / "scratch/out"
-    first = machine("a", named=[str(out)])
-    old = first.write(out / "old.pt", b"old")
-    first.checkpoint(1)
-    second = machine("b", named=[str(out)]).resume(1, named=[str(out)])
-    old.unlink()
-    second.checkpoint(2)
-    old.write_bytes(b"old")
-    third = machine("c").resume(2)
-    assert old.exists()
-    third.arrival.before_write(f"{out}/log.txt")
-    assert not old.exists()
-
-
 @pytest.mark.parametrize(("step", "best"), [(2, b"2"), (3, b"4"), (4, b"4"), (7, b"6")])
 def test_a_run_with_a_parent_gets_the_files_of_the_step_that_it_starts_from(machine, tmp_path, step, best):
     parent = machine("a")
@@ -524,6 +509,25 @@ def test_a_run_with_a_parent_gets_the_files_of_the_step_that_it_starts_from(mach
     (home := tmp_path / "b").mkdir()
     assert from_parent.restore_outputs_of(str(parent.run), (0, step), str(home)) == ["./best.pt"]
     assert (home / "best.pt").read_bytes() == best
+
+
+def test_a_resume_from_an_earlier_state_than_expected_gets_the_files_of_that_step(machine, told):
+    first = machine("a")
+    for name in ("best.pt", "rotated.pt", "rewritten.pt", "open.pt", "removed.pt"):
+        first.write(name, b"1")
+    first.checkpoint(1)
+    (first.home / "rotated.pt").unlink()
+    for name in ("best.pt", "rewritten.pt", "open.pt", "removed.pt"):
+        first.write(name, b"22")
+    first.checkpoint(2)
+    second = machine("b")
+    assert second.arrive() == 2
+    second.drop("rewritten.pt", b"setup")
+    (second.home / "removed.pt").unlink()
+    with (second.home / "open.pt").open("ab"):
+        second.arrival.resume((0, 1), {}, print)
+    assert second.files() == {"best.pt": b"1", "rotated.pt": b"1", "rewritten.pt": b"setup", "open.pt": b"22"}
+    assert (second.arrive(), told) == (1, [])
 
 
 def test_one_host_takes_over_the_outputs_of_two(machine, told):
