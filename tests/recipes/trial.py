@@ -33,6 +33,7 @@ OF_CHANGES = r"edited|changed"
 OF_MEMMAP = r"the script has not closed these files.*: (\S*mapped-\d\.dat(, )?)+$"
 OF_CUT_SAVES = r"the run resumes from step \d+, because a host lacks the files of step \d+"
 OF_LAUNCHERS = r"Restarts are faster if Seamark starts the ranks"
+OF_FINISHED = r"has finished training \d+ of this command, which is left out"
 SECOND_RESUME = "differs slightly, so the run resumes again"
 PROGRESS = re.compile(
     r"auto-resume is attached|the training continues from step \d+, which is saved in \S+( to start again, .*)?$"
@@ -319,6 +320,8 @@ def _needless_warnings(plain: Path, job: Path, recipe: Recipe, outcome: Outcome)
         topics.append(OF_CUT_SAVES)
     if recipe["shell"] != "no":
         topics.append(OF_LAUNCHERS)
+    if recipe["shell"] == "in_a_row" and {"sigterm", "vanish"} & {*failure_kinds(recipe)}:
+        topics.append(OF_FINISHED)
     if records(job, "oom-kills") or records(job, "killed-writes-*") or {"kill", "vanish"} & {*failure_kinds(recipe)}:
         topics.append(SEMAPHORES_OF_KILLED)
     for note in sorted(_warnings(job) - _warnings(plain)):
