@@ -395,7 +395,8 @@ class Arrival:
                     restorer = self._restorer(shelf, outputs, self._read(shelf, name))
                     for root, inside in self._by_root(outputs).items():
                         if root in self._held.roots and root not in self._restored.waiting:
-                            restorer.go_back(root, {p: each for p, each in inside.items() if self._is_allowed(p, each)})
+                            allowed = {path: each for path, each in inside.items() if self._is_allowed(path, each)}
+                            restorer.go_back(root, allowed)
         self._keep()
 
     def _warnings(self, restored: Restored) -> Iterator[str]:

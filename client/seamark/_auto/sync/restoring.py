@@ -167,7 +167,8 @@ class Restorer:
         wanted: Wanted = {}
         for path, entry in entries.items():
             place = self._absolute(path)
-            if self._is_log(path, entry) or os.path.realpath(place) in are_open or _database_of(path):
+            is_log = any(self._is_log(path, each) for each in (entry, self.newest.entries.get(path, entry)))
+            if is_log or os.path.realpath(place) in are_open or _database_of(path):
                 continue
             version = self._version_of(path, entry)
             is_removed = version is FileVersion.MISSING and path not in self.newest.entries
