@@ -31,6 +31,7 @@ COUNT = struct.Struct("<Q")
 SLOTS = 1 << 18
 """The size of a table. Ranks that take turns need a slot for each write, and then reuse the oldest ones."""
 MOST_EXPORTED = 4_096
+LENT = " is lent"
 
 
 class Appends:
@@ -53,6 +54,7 @@ class Appends:
         self._has_tried_disk = False
         self._lock = threading.RLock()
         self._is_locked = False
+        self._pid = os.getpid()
 
     def key_of(self, path: str) -> int:
         """Returns the ``file`` of a path's ranges."""
@@ -62,6 +64,8 @@ class Appends:
 
     def before_write(self, path: str, offset: int, data: bytes, *, at: float | None = None) -> None:
         """Records that this process is about to write ``data`` at ``offset``, or has done so ``at`` some time."""
+        if self._pid != os.getpid():
+            self._follow_fork()
         now = self._now()
         slot, appended = self._growing.get(path) or (0, None)
         if appended is None or not appended.goes_on_at(offset):
@@ -73,6 +77,11 @@ class Appends:
         appended = appended.extended(data, at or now)
         self._growing[path] = slot, appended
         self._store(slot, _packed(appended, now))
+
+    def _follow_fork(self) -> None:
+        self._pid = os.getpid()
+        self._growing = {}
+        self._record.renew_lock()
 
     def correct_write(self, path: str, offset: int, data: bytes) -> None:
         """Replaces the last write: another writer has come in between, or only ``data`` has found room."""
@@ -87,6 +96,10 @@ class Appends:
         slot, stored = self._growing.get(name) or (self._new_slot(), AppendedRange(self.key_of(name), os.getpid(), now))
         self._growing[name] = slot, stored
         self._store(slot, _packed(stored.extended(value, now), now))
+
+    def note_lent(self, path: str) -> None:
+        """Records that a subprocess writes to a file, whose last lines may so have no range after a kill."""
+        self.store_value(path + LENT, b"1")
 
     def end_of(self, path: str) -> int | None:
         """Returns the offset behind this process's last write to a file, or None after `end_range`."""
@@ -141,6 +154,10 @@ class Appends:
             self._known = self._read()
         return _newest(_unpacked(b"".join(self._known.get(self.key_of(path), ()))))
 
+    def was_lent(self, path: str) -> bool:
+        """Whether any attempt has called `note_lent`."""
+        return bool(self.of(path + LENT))
+
     def _read(self) -> dict[int, list[bytes]]:
         """Returns the slots of all tables by their ``file``."""
         tables = [self._in_memory()]
@@ -176,7 +193,8 @@ class Appends:
         if self._has_tried_disk or not self._record.places or not self._count():
             return
         self._has_tried_disk = True
-        for place in self._record.local_places:
+        # A fork must not connect to a bucket.
+        for place in self._record.local_places if os.path.isdir(self._record.places[0]) else ():
             with contextlib.suppress(OSError):
                 self._disk = os.open(f"{place}/{PREFIX}{self._record.host}", os.O_RDWR | os.O_CREAT, 0o666)
                 # Another rank may change its own slots meanwhile.

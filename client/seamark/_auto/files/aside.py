@@ -93,9 +93,9 @@ class Aside:
         return self.cut_out(path, [ByteSpan(start, end)], repeated_from=repeated_from)
 
     def cut_out(
-        self, path: str, spans: Sequence[ByteSpan], *, repeated_from: int | None, is_proven: bool = False
+        self, path: str, spans: Sequence[ByteSpan], *, repeated_from: int | None, is_foreign: bool | None = None
     ) -> int:
-        """Like `cut`, for several ascending spans. If they are proven to be the run's, no other writer is suspected."""
+        """Like `cut`, for several ascending spans. ``is_foreign`` says whether they may be another writer's."""
         self.before_change(path)
         with io.FileIO(path, "r+") as file:
             taken = (
@@ -103,7 +103,7 @@ class Aside:
             )
             if any(start < end for start, end in taken):
                 piece = self._new_piece(path, start=spans[0].start)
-                piece.is_foreign &= not is_proven
+                piece.is_foreign = piece.is_foreign if is_foreign is None else is_foreign
                 with self._create(lambda: self.file_of(piece).open("xb")) as kept:
                     kept.writelines(_blocks(file.fileno(), taken))
                 self._describe(piece)
@@ -182,6 +182,8 @@ class Aside:
                 may_go = not piece.is_waiting and not piece.is_foreign
                 if may_go and is_written_again(self.file_of(piece).stat().st_size, self._written(piece)):
                     self._drop_unless_needed(piece, is_end=is_end)
+                elif is_end and self._has_all_lines(piece):
+                    self.drop(piece)
                 elif is_end:
                     left.append(shown_path(self.put_beside(piece)))
         for directory in self._directories() if is_end else ():
@@ -193,6 +195,16 @@ class Aside:
                 f"a resume has taken output away that the run has not written again. It is kept as {some(left, ', ')}",
                 tuple(left),
             )
+
+    def _has_all_lines(self, piece: Piece) -> bool:
+        """Whether a log has each line again that was cut out of it."""
+        path = self._record.absolute(piece.path)
+        if not (piece.start and piece.is_foreign and os.path.isfile(path)):
+            return False
+        with self.file_of(piece).open("rb") as kept, open(path, "rb") as log:
+            missing = set(kept)
+            missing.difference_update(log)
+        return not missing
 
     def _drop_unless_needed(self, piece: Piece, *, is_end: bool) -> None:
         if is_end or piece.step != self.step:

@@ -24,6 +24,7 @@ from seamark._auto.files.ranges import (
     moved_by,
     plan_cut,
     shape_of,
+    unclaimed_lines,
 )
 from seamark._auto.record.events import RunRecord
 from seamark._base.shown_paths import shown_path
@@ -39,9 +40,13 @@ class LogCutter:
     """Cuts the logs for this rank, and for those ranks of an earlier job that this one lacks.
 
     ``old_size`` is always the size of a file before this attempt has written to it.
+
+    Args:
+        is_new: whether the run has created a file.
     """
 
-    def __init__(self, record: RunRecord, appends: Appends, aside: Aside) -> None:
+    def __init__(self, record: RunRecord, appends: Appends, aside: Aside, is_new: Callable[[str], bool]) -> None:
+        self._is_new = is_new
         self._record = record
         self._appends = appends
         self._aside = aside
@@ -52,23 +57,39 @@ class LogCutter:
     def may_have_unknown_lines(self, path: str, old_size: int) -> bool:
         """Whether a file may end in lines of the run for which it has no ranges.
 
-        Only the ranges of this host are sure to be complete, and only until a reboot. After any others, a line that
-        differs from an earlier one in its numbers alone may be the run's.
+        Only the ranges of this host are sure to be complete, and only until a reboot and without a subprocess. After
+        any others, a line that differs from an earlier one in its numbers alone may be the run's.
         """
         everyone = self._appends.of(path)
         earlier = [each for each in everyone if not self._is_present(each)]
-        if not earlier or earlier[-1].boot == self._appends.boot:
+        if not earlier or (earlier[-1].boot == self._appends.boot and not self._appends.was_lent(path)):
             return not earlier
-        known = max(each.offset + each.size for each in earlier)
-        end = min([old_size, *(each.offset for each in everyone if self._is_present(each) and each.size)])
+        known = max((each.offset + each.size for each in earlier if each.size), default=0)
+        end = self._end_of_earlier(path, old_size)
         with _content(path) as content:
             shapes = set(shape_of(content[max(known - BLOCK, 0) : known]).splitlines())
             last = shape_of(content[known : min(end, known + BLOCK)])
         return bool(last) and (not last.endswith(b"\n") or not shapes.isdisjoint(last.splitlines()))
 
-    def was_written_here(self, path: str) -> bool:
-        """Whether this rank has written all its earlier ranges in a file on this host, since its last reboot."""
-        return {each.boot for each in self._own(path) if not self._is_present(each)} == {self._appends.boot}
+    def _end_of_earlier(self, path: str, old_size: int) -> int:
+        """Returns the offset at which the lines of this attempt's ranks begin."""
+        return min(
+            [old_size, *(each.offset for each in self._appends.of(path) if self._is_present(each) and each.size)]
+        )
+
+    def is_damaged(self, path: str, old_size: int) -> bool:
+        """Whether a log that lacks lines is the very file that has had them, and not a new one or another host's."""
+        if self.is_shared(path) and not self._end_of_earlier(path, old_size):
+            return False
+        earlier = [each for each in self._own(path) if not self._is_present(each)]
+        boots = {each.boot for each in earlier}
+        if len(boots) != 1 or boots == {0}:
+            return False
+        # After a power loss, the file still begins as it did.
+        with _content(path) as content:
+            first = earlier[0]
+            head = content[first.offset : min(old_size, first.offset + len(first.head))]
+        return boots == {self._appends.boot} or (bool(head) and first.head.startswith(head))
 
     def knows_start(self, path: str) -> bool:
         """Whether an earlier attempt has recorded the first bytes of a file."""
@@ -121,6 +142,7 @@ class LogCutter:
             floor: the size at ``point``, if a checksum shows that the file still has those bytes.
         """
         is_vouched_for = floor is not None or point.size is None or until < math.inf
+        old_size = self._cut_unclaimed(path, point.size or 0, old_size)
         # Another rank's cut may have moved equal lines to that place.
         if self.is_shared(path):
             floor = None
@@ -130,12 +152,12 @@ class LogCutter:
 
     def cut_earlier_attempts(self, path: str, old_size: int, *, floor: int) -> None:
         """Takes out all that earlier attempts have appended behind the offset ``floor``."""
+        old_size = self._cut_unclaimed(path, floor, old_size)
         self._cut(path, START, old_size, floor, lambda each: not self._is_present(each), spares_rest=True)
 
     def cut_this_attempt(self, path: str, old_size: int) -> None:
         """Takes out what this attempt has appended."""
         self._cut(path, START, old_size, 0, self._is_present)
-        self._doubts.discard(path)
 
     def cut_all(
         self, path: str, point: LogPoint, end: int, repeated_from: int | None, *, until: float | None = None
@@ -152,10 +174,30 @@ class LogCutter:
             self._update(path, [*moved, *cut.changed])
 
     def name_doubts(self) -> None:
-        """Names the logs that end in lines which may be the run's, but whose ranges were lost with a host."""
+        """Names the tables of several jobs that end in lines which may be the run's."""
         if paths := [shown_path(path) for path in sorted(self._doubts)]:
-            tell_user(f"{some(paths, ', ')} may have some lines twice: nothing shows who has written its last ones")
+            tell_user(
+                f"{some(paths, ', ')} may have some lines twice: its last ones may be another job's, so they stay"
+            )
         self._doubts.clear()
+
+    def _cut_unclaimed(self, path: str, floor: int, old_size: int) -> int:
+        """Takes out the run's lines behind the offset ``floor`` that have no ranges. Returns the new ``old_size``."""
+        with self._appends.locked():
+            everyone = self._appends.of(path)
+            earlier = [each for each in everyone if not self._is_present(each)]
+            if not earlier or old_size <= floor or not self.may_have_unknown_lines(path, old_size):
+                return old_size
+            with _content(path) as content:
+                spans = unclaimed_lines(content, earlier, ByteSpan(floor, self._end_of_earlier(path, old_size)))
+                moved = moved_by(spans or [], content, everyone)
+            if spans is None or (spans and not self._is_new(path)):
+                self._doubts.add(path)
+            elif spans:
+                self._aside.cut_out(path, spans, repeated_from=old_size, is_foreign=True)
+                self._update(path, moved)
+                return old_size - sum(end - start for start, end in spans)
+        return old_size
 
     def _cut(
         self, path: str, point: LogPoint, old_size: int, floor: int, chooses: Choice, *, spares_rest: bool = False
@@ -171,11 +213,8 @@ class LogCutter:
                 searched = content if limit is None else content[:limit]
                 cut = plan_cut(searched, ranges, point, old_size=old_size, floor=floor)
                 moved = moved_by(cut.spans, content, everyone)
-            has_earlier = not all(map(self._is_present, everyone))
-            if has_earlier and old_size > (point.size or 0) and self.may_have_unknown_lines(path, old_size):
-                self._doubts.add(path)
             if cut.spans:
-                self._aside.cut_out(path, cut.spans, repeated_from=old_size, is_proven=True)
+                self._aside.cut_out(path, cut.spans, repeated_from=old_size, is_foreign=False)
             self._update(path, [*moved, *cut.changed, *(each for each in in_copies if each.size)])
 
     def _cut_copy(self, copy: str, ranges: list[AppendedRange], point: LogPoint) -> LogCut:

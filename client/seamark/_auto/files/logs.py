@@ -20,15 +20,17 @@ from typing import Any, Literal
 
 from seamark._auto.files.appends import Appends
 from seamark._auto.files.aside import BLOCK, EVENTS, Aside, fill_from
+from seamark._auto.files.children import ForkedLogs, LentLogs
 from seamark._auto.files.cutter import LogCutter
 from seamark._auto.files.journal import Journal
 from seamark._auto.files.parent_files import ParentFiles
 from seamark._auto.files.ranges import NUMBERS, START, LogPoint, shape_of
-from seamark._auto.phases import REPLAY, ScriptPosition
+from seamark._auto.phases import IN_LOOP, REPLAY, ScriptPosition
 from seamark._auto.record.events import Marked, RunRecord
 from seamark._auto.record.pieces import Piece
+from seamark._base.ladder import Obstacle, Rung
 from seamark._base.shown_paths import shown_path
-from seamark._state.known_losses import note_lost
+from seamark._state.known_losses import note_lost, note_obstacle
 from seamark._worker.connection.notices import some, tell_user
 
 MOST_FILES, END_BYTES = 1_000, 256
@@ -59,7 +61,9 @@ class Logs:
         """The sizes to which the parent's logs are cut if the script writes to them."""
         self._record, self._journal, self._note_write = record, journal, note_write
         self._appends = Appends(record)
-        self._cutter = LogCutter(record, self._appends, aside)
+        self._cutter = LogCutter(record, self._appends, aside, self._is_made_by_run)
+        self._forked = ForkedLogs()
+        self._lent = LentLogs(self._appends, self._note_lent)
         self._followed: weakref.WeakSet[Any] = weakref.WeakSet()
         self._unrecorded = set(journal.marks["unrecorded"])
         self._contended = {path for path, ranks in journal.writers.items() if len(ranks) > 1}
@@ -116,6 +120,11 @@ class Logs:
             self._follow_writes(path, file)
         self._continue_parent(path)
 
+    def add_file_of_fork(self, path: str, file: Any) -> None:
+        """Records the writes to a text file that a fork has just opened with "a"."""
+        if os.path.isfile(path):
+            self._follow_writes(path, file, is_of_fork=True)
+
     def before_leaving(self, path: str) -> None:
         """Notes that the script removes, renames or replaces a file. A log then lacks its earlier lines by right."""
         self._appends.end_range(path)
@@ -133,6 +142,7 @@ class Logs:
 
     def note_writes(self) -> None:
         """Notes that the present stage writes the open files and the logs, without opening them."""
+        self._forked.clear()
         for path in self._open_paths() | self._marked:
             self._note_write(path)
         with contextlib.suppress(OSError):
@@ -144,10 +154,12 @@ class Logs:
         are_open = self._open_paths()
         if self._position.phase not in REPLAY:
             self._contended.clear()
-        for path in are_open & (self._truncated | self._new):
+        for path in are_open & (self._truncated | self._new | self._lent.paths):
             self._take_for_log(path)
         while self._with_first_line:
             self._mark(self._with_first_line.pop(), "table")
+        if self._position.phase in IN_LOOP:
+            self._follow_forks()
         changed, self._changed = self._changed | are_open, set(are_open)
         for path in changed:
             self._sizes.pop(path, None)
@@ -158,6 +170,15 @@ class Logs:
                 if path not in self._appended:
                     self._check_sole_writer(path, self._sizes[path])
         return {self._record.portable(path): size for path, size in self._sizes.items()}
+
+    def _follow_forks(self) -> None:
+        for path, is_of_loader in self._forked.paths().items():
+            self._mark(path, "table")
+            self._changed.add(path)
+            if is_of_loader:
+                # A worker is some batches ahead, and a resume loads those again.
+                cause = f"the position of a loader's worker in {shown_path(path)}"
+                note_obstacle(Obstacle(cause, Rung.REPLAY, is_certain=False))
 
     def ends(self) -> dict[str, int]:
         """Returns ``Metadata.log_ends``. Call it after `sizes`."""
@@ -293,12 +314,15 @@ class Logs:
                     self._resume_other_file(path, point)
 
     def _report(self, lacking: list[str]) -> None:
-        # A log that was written on another host may be whole there.
-        lost = [path for path in lacking if path not in self._new and self._cutter.was_written_here(path)]
-        for path in lost:
-            note_lost(f"the earlier lines of {shown_path(path)}")
-        if absent := [shown_path(path) for path in lacking if path not in lost]:
-            tell_user(f"the run resumes, but lines that it had written are missing from {some(absent, ', ')}")
+        absent = []
+        for path in lacking:
+            with contextlib.suppress(OSError):
+                if path not in self._new and self._cutter.is_damaged(path, self._old_size(path)):
+                    note_lost(f"the earlier lines of {shown_path(path)}")
+                else:
+                    absent.append(shown_path(path))
+        if absent:
+            tell_user(f"these logs were deleted or are on another host, so they begin again here: {some(absent, ', ')}")
         self._cutter.name_doubts()
 
     def _old_size(self, path: str) -> int:
@@ -386,7 +410,11 @@ class Logs:
                 elif path in self._truncated:
                     self._cutter.cut_earlier_attempts(path, self._old_size(path), floor=0)
                 elif is_from_start and self._journal.is_log(path):
-                    self._cutter.cut_earlier_attempts(path, self._old_size(path), floor=self._header_size(path))
+                    header = self._header_to_keep(path)
+                    if self._cutter.knows_start(path):
+                        # If it is a row after all, the first step writes it again.
+                        self._headers[path] = header
+                    self._cutter.cut_earlier_attempts(path, self._old_size(path), floor=len(header))
                     self._remove_if_unused(path)
                 elif is_from_start:
                     self._resume_other_file(path, START)
@@ -412,14 +440,17 @@ class Logs:
             if not os.path.lexists(path):
                 self._sizes[path] = sizes.get(path, 0)
 
-    def _header_size(self, path: str) -> int:
-        """Returns the size of a table's header if it must stay: this attempt saw the file, and has written none."""
+    def _header_to_keep(self, path: str) -> bytes:
+        """Returns a table's header if it must stay: this attempt saw the file, and has written none."""
         with open(path, "rb") as file:
-            first = file.readline(BLOCK)
+            first, *rows = file.readlines(BLOCK) or [b""]
+        shape = shape_of(first)
+        if any(row != first and shape_of(row) == shape for row in rows):
+            return b""
         may_be_header = path.endswith((".csv", ".tsv")) or not (first.startswith(b"{") or NUMBERS.search(first))
         is_seen = path in self._spared or not self._journal.has_updated
         is_header = may_be_header and not NUMBER.search(first) and not self._cutter.is_written_again(path, first)
-        return len(first) if is_header and is_seen else 0
+        return first if is_header and is_seen else b""
 
     def undo(self) -> None:
         """Removes what this attempt's setup code appended, after the logs turn out to belong to another run."""
@@ -433,10 +464,12 @@ class Logs:
 
     def _remove_if_unused(self, path: str) -> None:
         """Removes an empty log that the run has made. The script may write its header only if there is no file."""
-        first = self._journal.first.get(path)
         is_unused = path not in self._truncated | self._appended and not self._cutter.is_shared(path)
-        if first and first.is_new and is_unused and not os.path.getsize(path):
+        if self._is_made_by_run(path) and is_unused and not os.path.getsize(path):
             self._aside.remove(path)
+
+    def _is_made_by_run(self, path: str) -> bool:
+        return path in self._journal.first and self._journal.first[path].is_new
 
     def _earlier_logs(self) -> set[str]:
         journal = self._journal
@@ -462,7 +495,7 @@ class Logs:
             if self._follow_writes(path, file) and self._appends.end_of(path) is None:
                 self._cutter.claim_beginning(path)
 
-    def _follow_writes(self, path: str, file: Any) -> bool:
+    def _follow_writes(self, path: str, file: Any, *, is_of_fork: bool = False) -> bool:
         """Records the writes to an open file, unless it is binary and no log so far. Returns whether it does."""
         raw = _raw(file)
         is_text = isinstance(file, io.TextIOBase)
@@ -473,7 +506,7 @@ class Logs:
             return True
         self._followed.add(raw)
         # A strong reference would be a cycle, which keeps the file open after the script has dropped it.
-        descriptor, weak, pid = raw.fileno(), weakref.ref(raw), os.getpid()
+        descriptor, weak, pid = raw.fileno(), weakref.ref(raw), None if is_of_fork else os.getpid()
 
         def write_through(data: bytes) -> int:
             return io.FileIO.write(file, data) if (file := weak()) else os.write(descriptor, data)
@@ -481,14 +514,19 @@ class Logs:
         def write_and_record(data: bytes) -> int:
             size = None
             with contextlib.suppress(OSError):
+                self._lent.claim(path)
                 size = os.fstat(descriptor).st_size
-                if not appends:
+                if os.getpid() != pid:
+                    if is_text and b"\n" in data:
+                        self._forked.add(path)
+                elif not appends:
                     self._check_sole_writer(path, size)
                 elif path not in self._marked and self._position.stage and (not is_text or b"\n" in data):
                     size = self._note_line(path, size, data)
                 self._appends.before_write(path, size, data)
             count = write_through(data)
             with contextlib.suppress(OSError):
+                self._lent.go_on(path)
                 offset = os.lseek(descriptor, 0, os.SEEK_CUR) - count
                 if size is not None and (offset, count) != (size, len(data)):
                     self._appends.correct_write(path, offset, data[:count])
@@ -500,9 +538,10 @@ class Logs:
             data = memoryview(given).tobytes()
             if (header := self._headers.pop(path, b"")) and data.startswith(header):
                 return len(header)
-            if os.getpid() != pid or not data or (not appends and path in self._unrecorded):
+            is_fork = os.getpid() != pid
+            if not data or (not appends and (is_fork or path in self._unrecorded)):
                 return write_through(data)
-            if path not in self._contended:
+            if is_fork or path not in self._contended:
                 return write_and_record(data)
             with self._appends.locked():
                 # Another rank's cut may have moved the last range.
@@ -510,7 +549,13 @@ class Logs:
                 return write_and_record(data)
 
         raw.write = write
+        if appends and is_text and not is_of_fork:
+            self._lent.watch(path, raw)
         return True
+
+    def _note_lent(self, path: str) -> None:
+        if self._position.stage:
+            self._mark(path, "table")
 
     def _check_sole_writer(self, path: str, size: int) -> None:
         """Notes if a file that is open with "w", and has ``size`` bytes, has got some in another way."""
@@ -543,6 +588,7 @@ class Logs:
             if "a" not in file.mode:
                 fcntl.fcntl(file, fcntl.F_SETFL, fcntl.fcntl(file, fcntl.F_GETFL) & ~os.O_APPEND)
             file.seek(0, os.SEEK_END)
+            self._lent.go_on(path)
 
     def _mark(self, path: str, mark: Literal["log", "table", "events"]) -> None:
         if path not in self._marked:
@@ -558,6 +604,7 @@ class Logs:
     def _flush(self, path: str) -> None:
         if (file := self._open.get(path)) and not getattr(file, "closed", False):
             file.flush()
+            self._lent.claim(path)
 
 
 def _raw(file: Any) -> Any:

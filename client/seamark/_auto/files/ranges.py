@@ -10,13 +10,16 @@ import math
 import mmap
 import re
 import zlib
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
+from itertools import pairwise
 from typing import NamedTuple
 
 HEAD_BYTES = 32
 SMALLEST_LIMIT = 4_096
 """The size up to which a range grows. In a large file, it grows to a sixteenth of its offset."""
 FARTHEST_MOVE, MOST_SEARCHES_IN_VAIN = 1 << 16, 16
+SAMPLED_BYTES = 1 << 20
+"""How much of a log's end shows what the run's lines look like."""
 NUMBERS = re.compile(rb"-?\d[-+.e\d]*")
 
 type Content = bytes | mmap.mmap
@@ -165,6 +168,34 @@ def moved_by(spans: Sequence[ByteSpan], content: Content, ranges: Sequence[Appen
         if distance and _size_at(content, each, each.offset):
             moved.append(each._replace(moved=each.moved + distance))
     return moved
+
+
+def unclaimed_lines(content: Content, ranges: Sequence[AppendedRange], within: ByteSpan) -> list[ByteSpan] | None:
+    """Returns the lines ``within`` a span that come after all ``ranges``, and differ from theirs only in numbers.
+
+    Returns None if that says nothing: no range is in ``content``, or another writer has put such lines between two.
+    """
+    found = (ByteSpan(each.offset, each.offset + _size_at(content, each, each.offset)) for each in ranges)
+    claimed = _joined([span for span in found if span.start < span.end])
+    if not claimed:
+        return None
+    known = claimed[-1].end
+    lowest = known - SAMPLED_BYTES
+
+    def shapes_in(spans: Iterable[ByteSpan]) -> set[bytes]:
+        return {line for start, end in spans for line in shape_of(content[max(start, lowest) : end]).splitlines()}
+
+    own = shapes_in(claimed)
+    if not own.isdisjoint(shapes_in(ByteSpan(one.end, other.start) for one, other in pairwise(claimed))):
+        return None
+    spans = []
+    offset = max(known, within.start)
+    for line in content[offset : within.end].splitlines(keepends=True):
+        # A kill may have cut the last line off.
+        if shape_of(line).rstrip(b"\r\n") in own or not line.endswith(b"\n"):
+            spans.append(ByteSpan(offset, offset + len(line)))
+        offset += len(line)
+    return _joined(spans)
 
 
 def shape_of(lines: bytes) -> bytes:

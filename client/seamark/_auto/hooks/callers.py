@@ -64,6 +64,13 @@ def path_of_script(run: ScriptRun, given: Any, *, follows: bool = True, writes: 
     return path
 
 
+def path_of_fork(run: ScriptRun, given: Any) -> str:
+    """Like `path_of_script`, for the script's calls in a fork, such as a loader's worker."""
+    if not isinstance(given, str | os.PathLike) or not run.watches_files or run.is_in_script:
+        return ""
+    return "" if _unwatched_caller(sys._getframe(2)) else _path_of(run, given, follows=True, writes=False)
+
+
 def note_unwatched(run: ScriptRun, given: Any, sighting: Sighting = "opened") -> None:
     """Adds a path to the write log although the run does not watch the call, as in a tracker or a loader's worker.
 

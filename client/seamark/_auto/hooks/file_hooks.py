@@ -23,7 +23,7 @@ from seamark._auto.files.journal import Journal
 from seamark._auto.files.outputs import Outputs
 from seamark._auto.files.policy import Action, FileKind, Operation, action_for
 from seamark._auto.hooks import own_saves
-from seamark._auto.hooks.callers import TRACKERS, note_unwatched, path_of_script
+from seamark._auto.hooks.callers import TRACKERS, note_unwatched, path_of_fork, path_of_script
 from seamark._auto.phases import IN_LOOP, NEW_LOOP, REPLAY
 from seamark._auto.record.events import Kind
 from seamark._auto.record.fingerprint import CONFIGURATIONS, LARGEST_SOURCE, MOST_SOURCES
@@ -251,6 +251,10 @@ def _open(run: ScriptRun, original: Original, file: Any, mode: Any = "r", *more:
             return opened
         outputs.writers.ignore(file)
         note_unwatched(run, file)
+        if "a" in mode and "b" not in mode and (path := path_of_fork(run, file)):
+            opened = original(file, mode, *more, **named)
+            outputs.logs.add_file_of_fork(path, opened)
+            return opened
     elif "+" in str(mode):
         note_unwatched(run, file)
         if _last_part(file) in outputs.own_names and (path := path_of_script(run, file)):

@@ -311,6 +311,10 @@ class RunRecord:
     def _of_host(self, start: int) -> bytes:
         return self.area.read_appended(start) if self.area else bytes(self._without_area[start:])
 
+    def renew_lock(self) -> None:
+        """Makes `locked` usable in a fork, which may have inherited the lock from a thread that it lacks."""
+        self._lock = threading.RLock()
+
     @contextlib.contextmanager
     def locked(self) -> Iterator[None]:
         """Keeps the host's other processes and threads from changing the record in this block."""

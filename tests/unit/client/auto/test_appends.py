@@ -224,12 +224,91 @@ def test_a_single_writer_needs_few_slots_and_several_reuse_theirs(job, monkeypat
     assert [each.start for each in table.of(rank.path)] == list(range(300, 500, 2))
 
 
-@pytest.mark.parametrize(("last_line", "is_doubtful"), [("a note", False), ("step 4", True)])
-def test_after_a_lost_host_only_a_line_like_those_of_the_run_is_doubtful(
-    job, tmp_path, monkeypatch, caplog, last_line, is_doubtful
-):
+@pytest.fixture
+def reboot(monkeypatch):
+    return lambda: monkeypatch.setattr(appends, "_boot", lambda: 7)
+
+
+@pytest.mark.parametrize("is_replay", [False, True])
+@pytest.mark.parametrize("size", [1, 2])
+def test_lines_whose_ranges_were_lost_with_a_host_are_there_once(job, tmp_path, reboot, caplog, size, is_replay):
+    snapshots = killed_after_two_more_lines(job, size)
+    for line in (*["step 4"] * size, "a note", "step 5"):
+        add(tmp_path, line)
+    reboot()
+    ranks = job(size)
+    for rank, snapshot in zip(ranks, snapshots, strict=True):
+        rank.resume(None if is_replay else snapshot)
+    for step in range(0 if is_replay else 2, 6):
+        for rank in ranks:
+            rank.write(f"step {step}")
+    ranks[0].outputs.finish(is_last_rank=True)
+    assert sorted(lines(tmp_path)) == sorted(["a note", *[f"step {step}" for step in range(6)] * size])
+    assert (caplog.text, list(tmp_path.glob("log.txt.*"))) == ("", [])
+
+
+def test_a_line_without_a_range_that_the_run_does_not_write_again_is_kept(job, tmp_path, reboot):
     (snapshot,) = killed_after_two_more_lines(job)
-    add(tmp_path, last_line)
-    monkeypatch.setattr(appends, "_boot", lambda: 7)
+    add(tmp_path, "step 1000")
+    reboot()
+    (rank,) = job()
+    rank.resume(snapshot)
+    for step in range(2, 9):
+        rank.write(f"step {step}")
+    rank.outputs.finish(is_last_rank=True)
+    assert [path.read_text() for path in tmp_path.glob("log.txt.before-step-*")] == ["step 1000\n"]
+
+
+@pytest.mark.parametrize("other_job_begins", [0, 1])
+def test_a_table_of_several_jobs_keeps_the_lines_without_a_range(job, tmp_path, reboot, caplog, other_job_begins):
+    (rank,) = job()
+    rank.train()
+    for step in range(2):
+        if step == other_job_begins:
+            add(tmp_path, "step 50")
+        rank.write(f"step {step}")
+    snapshot = rank.snapshot()
+    add(tmp_path, "step 51")
+    reboot()
     job()[0].resume(snapshot)
-    assert (lines(tmp_path), "twice" in caplog.text) == (["step 0", "step 1", last_line], is_doubtful)
+    assert sorted(lines(tmp_path)) == ["step 0", "step 1", "step 50", "step 51"]
+    assert "another job's" in caplog.text
+
+
+def test_a_log_that_a_power_loss_has_shortened_is_a_loss(job, tmp_path, reboot):
+    (rank,) = job()
+    rank.train()
+    for step in range(3):
+        rank.write(f"step {step}")
+        add(tmp_path, "a note")
+    snapshot = rank.snapshot()
+    os.truncate(rank.path, len("step 0\n"))
+    reboot()
+    job()[0].resume(snapshot)
+    assert known_losses()
+
+
+@pytest.mark.parametrize("size", [1, 2])
+def test_a_log_that_the_user_has_deleted_is_no_loss(job, tmp_path, size):
+    snapshots = killed_after_two_more_lines(job, size)
+    (tmp_path / "log.txt").unlink()
+    ranks = job(size)
+    for rank in ranks:
+        rank.write("begins")
+    for rank, snapshot in zip(ranks, snapshots, strict=True):
+        rank.resume(snapshot)
+    assert not known_losses()
+
+
+@pytest.mark.parametrize("steps", [1, 3])
+def test_a_replay_does_not_keep_the_first_row_as_a_header(job, tmp_path, steps):
+    for attempt, end in enumerate((steps, 4)):
+        (rank,) = job()
+        rank.path = str(tmp_path / "log.tsv")
+        if attempt:
+            rank.outputs.logs.spare(rank.path)
+            rank.resume(None)
+        rank.train()
+        for step in range(end):
+            rank.write(f"loss of step {step}")
+    assert (tmp_path / "log.tsv").read_text().splitlines() == [f"loss of step {step}" for step in range(4)]
