@@ -33,6 +33,8 @@ HOOKED_FILES: set[str] = set()
 """The source files whose code was instrumented with hooks."""
 TRAINING_PACKAGES: set[str] = set()
 """The installed packages whose loop trains, or is running and still may. Call ``kinds.sort_again`` after a change."""
+PACKAGES_WITH_TRAINER: set[str] = set()
+"""The installed packages that have called a framework's trainer with their own model or callbacks."""
 
 
 @functools.cache
@@ -61,7 +63,7 @@ def has_hooks(path: str) -> bool:
 
 def is_training_file(path: str) -> bool:
     """Whether snapshots have the variables of a file's code. A package that trains counts like the user's own files."""
-    return has_hooks(path) or package_of(path) in TRAINING_PACKAGES
+    return has_hooks(path) or package_of(path) in TRAINING_PACKAGES or package_of(path) in PACKAGES_WITH_TRAINER
 
 
 def is_users_function(function: object) -> bool:

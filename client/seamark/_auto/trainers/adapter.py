@@ -60,7 +60,14 @@ from seamark._base.exceptions import RestartAbort
 from seamark._base.job_settings import MAX_OVERHEAD, SAVE_EVERY, TRAINER_DIR
 from seamark._base.shell import shell_word
 from seamark._base.shown_paths import shown_path
-from seamark._base.user_code import FRAMEWORKS, is_users_class
+from seamark._base.user_code import (
+    FRAMEWORKS,
+    PACKAGES_WITH_TRAINER,
+    calling_packages,
+    is_users_class,
+    is_users_function,
+    package_of,
+)
 from seamark._engine.duties import Unsavable
 from seamark._engine.lifecycle import Lifecycle
 from seamark._engine.save_schedule import FOR_AUTO_RESUME, SaveSchedule
@@ -76,7 +83,7 @@ from seamark._state.loop_position import LoopPosition
 from seamark._state.schema import entries
 from seamark._state.tracked_state import TrackedState, unsavable
 from seamark._state.variables.baseline import Baseline
-from seamark._state.variables.kinds import CONTAINERS
+from seamark._state.variables.kinds import CONTAINERS, sort_again
 from seamark._state.variables.scopes import Scopes
 from seamark._state.variables.variables import Variables
 from seamark._torch.group import gather, own_rank
@@ -218,6 +225,7 @@ class TrainerAdapter:
         Raises:
             Unsupported: an object can't be saved. The other methods then do nothing.
         """
+        _note_calling_packages([*objects.values(), *(holder.thing for holder in holders.values())])
         # A logger may have made its folder only now.
         self._restore_first_names()
         with refused_together():
@@ -443,6 +451,19 @@ def _names_of_weights(objects: Mapping[str, Any]) -> dict[int, str]:
     return {id(weight): key for name, model in models for key, weight in model.named_parameters(prefix=name)}
 
 
+def _note_calling_packages(things: Iterable[object]) -> None:
+    """Counts an installed package as the script if it calls the trainer, and has the class of one of ``things``."""
+    defining = {package_of(method.__code__.co_filename) for method in _methods_of(things)}
+    if packages := defining.intersection(map(package_of, calling_packages().values())) - PACKAGES_WITH_TRAINER:
+        PACKAGES_WITH_TRAINER.update(packages)
+        sort_again()
+
+
+def _methods_of(things: Iterable[object]) -> list[FunctionType]:
+    members = (member for thing in things for kind in type(thing).__mro__ for member in vars(kind).values())
+    return [member for member in members if type(member) is FunctionType]
+
+
 def _baseline_of(state: TrackedState, attributes: AttributeState, managed: Iterable[object]) -> Baseline:
     """Builds the baseline of all that the modules, optimizers and attributes reach, including the globals they use."""
     objects = state.state.objects
@@ -463,7 +484,11 @@ def _baseline_of(state: TrackedState, attributes: AttributeState, managed: Itera
     roots |= {kind.__qualname__: kind for kind in classes}
     attributes.as_variables.clear()
     roots["attributes"] = attributes.as_variables
-    return Baseline(Scopes(has_loop=False), roots, is_closed, wrappers=held)
+    scopes = Scopes(has_loop=False)
+    # The class of a module that runs as a program may not be found by its module's name.
+    for method in filter(is_users_function, _methods_of(attributes.holders)):
+        scopes.note_code(method.__code__, method.__globals__)
+    return Baseline(scopes, roots, is_closed, wrappers=held)
 
 
 def _is_of_framework(thing: object) -> bool:
