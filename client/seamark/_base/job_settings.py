@@ -196,10 +196,6 @@ EXCLUDE_OUTPUTS: JobSetting[list[str]] = _declare(
     "SEAMARK_EXCLUDE_OUTPUTS", Several(":"), [],
     "The values of `--exclude-output`, separated by colons.",
     "guide/files.md#on-a-new-machine")
-OWN_FILES = _declare(
-    "SEAMARK_OWN_FILES", Switch(), False,
-    "Says that no other job writes the files that the run has created. A resume then takes them back to its step.",
-    "train/same-run.md#files-that-change-in-place")
 
 _section("Networking and authentication")
 SECRET = _declare(

@@ -88,7 +88,7 @@ PERMANENT = (
           "Protect checkpoints, request a snapshot after a save, and give repeated code the version it first loaded."),
     Patch("pyarrow.parquet.core.read_table numpy.lib._datasource.open", "_auto/hooks/native_hooks.py", When.AUTO,
           "Notice the data files that the script reads."),
-    Patch("sqlite3.connect h5py.File.__init__ pyarrow.parquet.core.ParquetWriter.__init__",
+    Patch("sqlite3.connect h5py.File.__init__ h5py.File.close pyarrow.parquet.core.ParquetWriter.__init__",
           "_auto/hooks/native_hooks.py", When.AUTO,
           "Find the databases, HDF5 files and Parquet files that the script changes or rewrites."),
     Patch("torch._dynamo.callback.CompilationCallbackHandler.{run_start_callbacks,run_end_callbacks} "

@@ -46,19 +46,19 @@ def test_repeated_steps_see_the_files_that_they_saw_first(trial, tmp_path, scrip
 
 
 @pytest.mark.parametrize(
-    ("path", "set_up", "variables"),
+    ("path", "set_up"),
     [
-        ("a.db", "os.path.exists('a.db') and os.remove('a.db')", {}),
-        ("out/a.db", "", {}),
-        ("out/a.db", "sqlite3.connect('out/a.db').execute('pragma journal_mode=wal')", {}),
-        ("a.db", "", {"SEAMARK_OWN_FILES": "1"}),
+        ("a.db", "os.path.exists('a.db') and os.remove('a.db')"),
+        ("out/a.db", ""),
+        ("a.db", "sqlite3.connect('a.db').execute('pragma journal_mode=wal')"),
+        ("a.db", ""),
     ],
-    ids=["removed at the start", "in its directory", "with a write-ahead log", "by the setting"],
+    ids=["removed at the start", "in its directory", "with a write-ahead log", "in the working directory"],
 )
-def test_a_database_of_the_run_has_each_step_once(trial, tmp_path, script, path, set_up, variables):
+def test_a_database_of_the_run_has_each_step_once(trial, tmp_path, script, path, set_up):
     set_up += f"\ndb = sqlite3.connect('{path}', isolation_level=None); db.execute('create table t (n primary key)')"
     write(script, OUT + set_up, step=f"db.execute('insert into t values (?)', (4 * epoch + step,)); {MOMENT}")
-    killed_once(trial, out := tmp_path / "run", script, variables=variables)
+    killed_once(trial, out := tmp_path / "run", script)
     assert rows(out / path) == list(range(12))
     assert not said(out, "a.db")
 
@@ -71,32 +71,45 @@ def test_a_database_that_other_jobs_may_share_keeps_their_rows(trial, tmp_path, 
     sqlite3.connect(out / "all.db", isolation_level=None).execute("insert into t values (2)")
     assert trial(out, script) == 0
     assert 2 in rows(out / "all.db")
-    assert said(out, "can't take all.db back", "SEAMARK_OWN_FILES=1")
+    assert said(out, "all.db twice", "others write there too")
 
 
-def test_a_setup_that_fails_at_its_earlier_database_is_told_a_cure_that_works(trial, tmp_path, script):
-    set_up = "db = sqlite3.connect('a.db', isolation_level=None); db.execute('create table t (n)')"
-    write(script, OUT + set_up, step=f"db.execute('insert into t values (?)', (4 * epoch + step,)); {MOMENT}")
+def test_a_database_keeps_the_rows_that_another_job_adds_during_the_training(trial, tmp_path, script):
+    set_up = "db = sqlite3.connect('all.db', isolation_level=None); db.execute('create table if not exists t (n)')"
+    other = "sqlite3.connect('file:all.db', uri=True, isolation_level=None).execute('insert into t values (2)')"
+    step = f"'OTHER' in os.environ and epoch and (time.sleep(0.02), {other}); db.execute('insert into t values (1)')"
+    write(script, f"import time\n{OUT}{set_up}", step=f"{step}; {MOMENT}")
     out = tmp_path / "run"
-    assert [trial(out, script, kill_at=18), trial(out, script)] == [KILLED, 1]
-    assert said(out, "has found its earlier a.db", "SEAMARK_OWN_FILES=1")
-    assert trial(out, script, variables={"SEAMARK_OWN_FILES": "1"}) == 0, read(out)
+    assert trial(out, script, kill_at=18, variables={"OTHER": "1"}) == KILLED
+    added = rows(out / "all.db").count(2)
+    assert trial(out, script) == 0
+    assert rows(out / "all.db").count(2) == added > 0
+
+
+def test_a_database_from_before_the_run_has_each_step_once(trial, tmp_path, script):
+    sqlite3.connect(path := tmp_path / "a.db", isolation_level=None).execute("create table t as select -1 as n")
+    set_up = f"db = sqlite3.connect('{path}')"
+    write(
+        script, OUT + set_up, step=f"db.execute('insert into t values (?)', (4 * epoch + step,)); db.commit(); {MOMENT}"
+    )
+    killed_once(trial, tmp_path / "run", script)
+    assert rows(path) == list(range(-1, 12))
+
+
+def test_uncommitted_rows_are_written_again(trial, tmp_path, script):
+    set_up = "db = sqlite3.connect('a.db'); db.execute('create table t (n)')"
+    step = f"db.execute('insert into t values (?)', (4 * epoch + step,)); {MOMENT}"
+    write(script, OUT + set_up, step=step, end="db.commit()")
+    killed_once(trial, out := tmp_path / "run", script)
     assert rows(out / "a.db") == list(range(12))
 
 
-def test_uncommitted_rows_are_named(trial, tmp_path, script):
-    set_up = "db = sqlite3.connect('out/a.db'); db.execute('create table t (n)')"
-    write(script, OUT + set_up, step=f"db.execute('insert into t values (1)'); {MOMENT}", end="db.commit()")
-    killed_once(trial, out := tmp_path / "run", script)
-    assert said(out, "out/a.db", "open transactions")
-
-
-def test_a_large_array_keeps_its_latest_content_and_is_named(trial, tmp_path, script):
+def test_an_array_that_is_too_large_for_snapshots_has_each_step_once(trial, tmp_path, script):
     set_up = "a = numpy.memmap('a.dat', 'u1', 'w+', shape=5 << 20)"
-    write(script, OUT + set_up, step=f"a[4 * epoch + step] = 1; a.flush(); {MOMENT}")
+    write(script, OUT + set_up, step=f"a[4 * epoch + step] += 1; a.flush(); {MOMENT}")
     killed_once(trial, out := tmp_path / "run", script)
     assert (out / "a.dat").read_bytes()[:13] == 12 * b"\1" + b"\0"
-    assert said(out, "training changes a.dat in place")
+    assert said(out, "a.dat, which training changes in place")
 
 
 def test_a_dataset_that_is_opened_for_writing_and_only_read_is_left_alone(trial, tmp_path, script):
@@ -265,6 +278,40 @@ def test_a_reopened_file_in_the_working_directory_has_each_step_once(trial, tmp_
     assert [trial(out, script, kill_at=moment, variables=room) for moment in (18, 9, 0)] == [KILLED, KILLED, 0]
     assert list(map(int, REOPENED[kind][1](out / "a"))) == list(range(12)), read(out)
     assert not list(out.glob("a.*"))
+
+
+@pytest.mark.parametrize("kill_at", [3, 11, 15])
+@pytest.mark.parametrize("kind", REOPENED)
+def test_a_reopened_file_of_two_loops_has_each_step_once(trial, tmp_path, script, kind, kill_at):
+    script.write_text(
+        "import gzip, json, os, torch, zipfile\nfrom pathlib import Path\nfrom parts import build, update\n"
+        f"def add(n):\n    {REOPENED[kind][0]}\n"
+        "for fold in range(2):\n"
+        "    model, optimizer = build()\n"
+        "    for step in range(4):\n"
+        "        add(4 * fold + step)\n"
+        "        update(optimizer, model(torch.randn(4, 4)).square().mean())\n"
+    )
+    killed_once(trial, out := tmp_path / "run", script, kill_at=kill_at, rare=True)
+    assert "falls back" not in read(out)
+    assert list(map(int, REOPENED[kind][1](out / "a"))) == list(range(8)), read(out)
+    assert not list(out.glob("a.*"))
+
+
+def test_a_history_that_is_first_reopened_after_the_snapshot_needs_no_fall(trial, tmp_path, script):
+    write_reopened(script, "json")
+    killed_once(trial, out := tmp_path / "run", script, kill_at=12, rare=True)
+    assert json.loads(read(out, "a")) == list(range(12))
+    assert "falls back" not in read(out)
+
+
+def test_a_reopened_hdf5_file_has_each_step_once(trial, tmp_path, script):
+    h5py = pytest.importorskip("h5py")
+    add = "import h5py\ndef add(n):\n    with h5py.File('a.h5', 'a') as file: file[f'{len(file):02}'] = n"
+    write(script, add, step=f"add(4 * epoch + step); {MOMENT}")
+    killed_once(trial, out := tmp_path / "run", script)
+    with h5py.File(out / "a.h5") as file:
+        assert [each[()] for each in file.values()] == list(range(12))
 
 
 def test_a_reopened_file_keeps_the_rows_of_another_job(trial, tmp_path, script):

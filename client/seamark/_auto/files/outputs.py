@@ -159,7 +159,7 @@ class Outputs:
 
     def repeat_steps(self, saved: Metadata, *, is_custom_loop: bool) -> None:
         """Prepares for the steps after the snapshot ``saved`` of a loop that has ended before the failure."""
-        self.writers.after_earlier_loop()
+        self.writers.after_earlier_loop(saved)
         self._rotation.skip_steps(saved.get("written_again", {}))
         if is_custom_loop:
             self._hide_later_files(saved, saved.get("taken_at", 0.0), is_custom_loop=True)
@@ -273,18 +273,18 @@ class Outputs:
         for log_point in points if is_from_start else ():
             with contextlib.suppress(OSError):
                 log_point()
-        if is_protected and is_custom_loop:
-            self.hide_files_of_steps()
+        if is_protected:
+            self.hide_files_of_steps(is_custom_loop=is_custom_loop)
         if self.own_checkpoints:
             tell_user(
                 f"Seamark has no state of this run, and the script has loaded {self.own_checkpoints[0]}. Unless "
                 "that is complete, with the RNG state, the result differs from that of an undisturbed run"
             )
 
-    def hide_files_of_steps(self) -> None:
-        """Hides what earlier attempts have written from the present custom loop on, which begins at its first step."""
+    def hide_files_of_steps(self, *, is_custom_loop: bool = True) -> None:
+        """Hides what earlier attempts have written from the present loop on, which begins at its first step."""
         if not self.script_resumes_itself:
-            self._hide_later_files({}, 0.0, is_custom_loop=True)
+            self._hide_later_files({}, 0.0, is_custom_loop=is_custom_loop)
 
     def end_replay(self) -> None:
         """Makes all outputs visible. A diverted file that is still open replaces the real one."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import os
 import sys
 from types import FrameType
@@ -14,6 +15,10 @@ from seamark._auto.run.script_run import current_run
 from seamark._base.after_import import AfterImport
 from seamark._base.patching import before_call, patch
 from seamark._base.user_code import has_hooks
+
+FACTORY_POSITION = 6
+"""The position of ``factory`` among the arguments of ``sqlite3.connect``."""
+AFTER_CLOSE = "_seamark_after_close"
 
 
 def install() -> None:
@@ -35,6 +40,9 @@ def _patch_sqlite() -> None:
         if run and is_file and given and (path := path_of_script(run, given, writes=True)):
             run.outputs.writers.before_update(path, "database", empties=False)
             run.outputs.note_sighting(path, "opened")
+            if len(arguments) < FACTORY_POSITION and "factory" not in named:
+                return original(*arguments, factory=run.outputs.writers.updates.connection_class(path), **named)
+            run.outputs.writers.updates.lose_track(path)
         elif run:
             name = str(given).partition("?")[0]
             run.outputs.writers.ignore(name)
@@ -60,6 +68,7 @@ def _patch_h5py() -> None:
             run = current_run()
             if run and mode not in ("r", None) and (path := path_of_script(run, name, writes=True)):
                 run.outputs.writers.before_update(path, "reopened", empties=mode not in ("a", "r+"))
+                vars(file)[AFTER_CLOSE] = functools.partial(run.outputs.writers.updates.after_close, path)
                 if mode in ("a", "r+") and os.path.lexists(path):
                     # Many libraries open a dataset for writing, and never change it.
                     run.outputs.note_sighting(path, "opened")
@@ -71,7 +80,13 @@ def _patch_h5py() -> None:
                 run.note_input(name)
             original(file, name, mode, *more, **named)
 
+        def close_file(file: Any) -> None:
+            original_close(file)
+            vars(file).pop(AFTER_CLOSE, bool)()
+
+        original_close = kind.close
         patch(kind, "__init__", open_file)
+        patch(kind, "close", close_file)
 
 
 def _patch_parquet() -> None:

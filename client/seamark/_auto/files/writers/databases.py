@@ -6,16 +6,19 @@ Closing a plain descriptor of the file would also release the locks of these con
 from __future__ import annotations
 
 import contextlib
+import functools
 import os
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
+from seamark._auto.files.writers.last_versions import LastVersions
 from seamark._base.patching import unpatched
 
 COMPANIONS = ("-journal", "-wal", "-shm")
 """The suffixes of the files that SQLite keeps beside a database."""
+STATEMENTS = ("execute", "executemany", "executescript")
 
 
 @contextlib.contextmanager
@@ -52,3 +55,42 @@ def recover(path: str) -> None:
     if any(os.path.exists(path + suffix) for suffix in COMPANIONS):
         with _connected(path):
             pass
+
+
+def watched_connection(path: str, versions: LastVersions) -> type:
+    """Returns a subclass of ``sqlite3.Connection`` that tells ``versions`` of each call which may write to ``path``."""
+    import sqlite3
+
+    def watched(method: Callable[..., Any]) -> Callable[..., Any]:
+        @functools.wraps(method)
+        def call(self: Any, *arguments: Any, **named: Any) -> Any:
+            only_reads = arguments and isinstance(arguments[0], str) and arguments[0][:6].lower() == "select"
+            if only_reads:
+                return method(self, *arguments, **named)
+            with versions.writing(path):
+                result = method(self, *arguments, **named)
+            if getattr(result, "description", None):
+                # A statement that returns rows, such as a pragma, commits only after its last row.
+                versions.await_write(path)
+            return result
+
+        return call
+
+    def subclass(base: type, names: tuple[str, ...]) -> Any:
+        return type(base.__name__, (base,), {name: watched(getattr(base, name)) for name in names})
+
+    def in_new_cursor(name: str) -> Callable[..., Any]:
+        return lambda self, *arguments: getattr(self.cursor(), name)(*arguments)
+
+    def close_quietly(connection: Any) -> None:
+        # The last connection merges the write-ahead log. Python may be shutting down.
+        with contextlib.suppress(Exception):
+            connection.close()
+
+    cursor = subclass(sqlite3.Cursor, STATEMENTS)
+    factory = subclass(sqlite3.Connection, ("commit", "rollback", "close", "__exit__"))
+    for name in STATEMENTS:
+        setattr(factory, name, in_new_cursor(name))
+    factory.cursor = lambda self, factory=cursor: sqlite3.Connection.cursor(self, factory)
+    factory.__del__ = close_quietly
+    return cast(type, factory)

@@ -6,7 +6,6 @@ import atexit
 import contextlib
 import math
 import os
-import sys
 import tempfile
 import threading
 import time
@@ -15,6 +14,7 @@ from typing import TYPE_CHECKING
 
 from seamark._auto.files.aside import EVENTS, Aside
 from seamark._auto.files.journal import NO_OUTPUT, OF_COMPILED_CODE, Journal, ancestors
+from seamark._auto.files.writers.first_versions import FirstVersions
 from seamark._auto.files.writers.last_versions import LastVersions
 from seamark._auto.files.writers.open_files import mapped_for_writing, open_for_writing
 from seamark._auto.files.writers.rewrites import Rewrites
@@ -53,7 +53,8 @@ class Writers:
         self._record, self._journal, self._aside, self._is_log = record, journal, aside, is_log
         self._of_streams, self._of_updates = Writings(record, earlier, "stream"), Writings(record, earlier, "update")
         self.streams = Streams(self._of_streams, aside)
-        self.updates = FileUpdates(self._of_updates, aside, LastVersions(record, earlier))
+        versions = LastVersions(record, earlier)
+        self.updates = FileUpdates(self._of_updates, journal, aside, versions, FirstVersions(record, earlier))
         self.rewrites = Rewrites(aside)
         self._of_threads = set[str]()
         """The files that other threads than the one that trains have opened. They are work in progress, not streams."""
@@ -81,7 +82,8 @@ class Writers:
         """Notes that the script opens a file with "w" or "a"."""
         if self._position.phase in IN_LOOP and not appends and kind != "checkpoint":
             self.rewrites.before_write(path)
-        if path in self._read_in_steps or (appends and not may_be_log):
+        is_updated = path in self._read_in_steps or (self._position.phase in IN_LOOP and self.updates.had(path))
+        if (appends and not may_be_log) or (is_updated and not appends):
             self.before_update(path, "reopened", empties=False)
         elif not appends:
             self.before_update(path, "reopened", empties=True)
@@ -96,8 +98,10 @@ class Writers:
             self._made.add(path)
         reopens_in = self._position.stage if self._position.phase in IN_LOOP and not empties else None
         if access != "reopened" or reopens_in:
-            is_own = empties or path in self._emptied or self._is_in_own_directory(path)
-            self.updates.before_open(path, access, is_own=is_own, is_new=path in self._made, reopens_in=reopens_in)
+            is_own = empties or path in self._emptied or path in self._made or self._is_in_own_directory(path)
+            self.updates.before_open(path, access, is_own=is_own, reopens_in=reopens_in)
+        else:
+            self.updates.before_overwrite(path)
 
     def _is_in_own_directory(self, path: str) -> bool:
         if self._made.isdisjoint(ancestors(path)) and not self.updates.has(path):
@@ -108,6 +112,7 @@ class Writers:
 
     def after_write(self, path: str, kind: Kind, *, is_new: bool) -> None:
         """Notes that the script has begun to write ``path``, or has renamed a file to it."""
+        self.updates.lose_track(path)
         if is_new and len(self._made) < MOST_PATHS:
             self._made.add(path)
         if (
@@ -159,18 +164,20 @@ class Writers:
         self.streams.forget_closed(held)
         return found
 
-    def after_earlier_loop(self, saved: Metadata | None = None) -> None:
+    def after_earlier_loop(self, saved: Metadata) -> None:
         """Gives the code after a finished training loop the files that this loop has written."""
         self.streams.after_earlier_loop(self._position.stage)
-        self.updates.give_back(open_for_writing(), self._position.stage)
+        snapshot_at = saved.get("taken_at", 0.0)
+        self.updates.after_earlier_loop(self._contents_in(saved), snapshot_at, open_for_writing(), self._position.stage)
+
+    def _contents_in(self, saved: Metadata) -> dict[str, bytes | None]:
+        return {self._record.absolute(path): content for path, content in saved.get("updated_files", {}).items()}
 
     def resume(self, saved: Metadata, snapshot_at: float) -> None:
         """Continues the files from a snapshot, or names them."""
         held, absolute, self._resumed_from = open_for_writing(), self._record.absolute, snapshot_at or math.inf
         self.streams.resume(set(map(absolute, saved.get("streams", ()))), held)
-        self.updates.give_back(held)
-        contents = {absolute(path): content for path, content in saved.get("updated_files", {}).items()}
-        self.updates.resume(contents, snapshot_at, held)
+        self.updates.resume(self._contents_in(saved), snapshot_at, held)
         self.rewrites.resume({absolute(path): size for path, size in saved.get("growing_files", {}).items()})
 
     def start_over(self) -> None:
@@ -178,6 +185,7 @@ class Writers:
         for piece in self._waiting():
             with contextlib.suppress(OSError):
                 self._aside.release(piece)
+        self.updates.start_over(self._position.stage)
 
     def undo(self) -> None:
         """Puts back the files that wait for a resume."""
@@ -195,8 +203,6 @@ class Writers:
             return
         if self._resumed_from == math.inf:
             self.undo()
-            if hasattr(sys, "last_value") and not self._position.stage:
-                self.updates.explain_failed_setup()
 
     def _waiting(self) -> list[Piece]:
         return list(self._aside.waiting([*self._of_streams.of_rank(), *self._of_updates.of_rank()]).values())

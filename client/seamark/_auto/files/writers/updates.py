@@ -1,10 +1,11 @@
 """Takes files that training changes in place back to their content at the snapshot.
 
 These are memory-mapped arrays, SQLite databases, and files that steps reopen to read and to write. Their bytes are all
-of their state, so snapshots include the small ones. Other jobs may write to the same file, as to a sweep's database.
-So Seamark restores only the run's *own* files: those in a directory that it created, those that it empties or
-removes in its setup, and those that `LastVersions` vouches for. It names the others, unless ``SEAMARK_OWN_FILES`` says
-that no other job writes them.
+of their state, so snapshots include the small ones. A resume that lacks a file's content has a known loss.
+
+Other jobs may write to the same file, as to a sweep's database. A file is *shared* once `LastVersions` has found
+another writer, and a resume leaves it alone. The others are the run's *own* if it has created or emptied them. These
+are moved aside before the script runs again, so that a replay begins without them.
 """
 
 from __future__ import annotations
@@ -17,21 +18,21 @@ from pathlib import Path
 from typing import Literal
 
 from seamark._auto.files.aside import Aside, fill_from
+from seamark._auto.files.journal import Journal
 from seamark._auto.files.writers import databases
-from seamark._auto.files.writers.last_versions import LastVersions
+from seamark._auto.files.writers.first_versions import FirstVersions
+from seamark._auto.files.writers.last_versions import LastVersions, changed_at
 from seamark._auto.files.writers.writings import Writings
-from seamark._auto.record import names
 from seamark._auto.record.pieces import Piece
-from seamark._base.job_settings import OWN_FILES
+from seamark._base.ladder import Obstacle, Rung
 from seamark._base.shown_paths import shown_path
+from seamark._state.known_losses import note_lost, note_obstacle
 from seamark._worker.connection.notices import some, tell_user
-from seamark._worker.stops.drill_stage import call_off_drill
 
-MOST_NEW = 2_000
 MOST_BYTES, MOST_FILES = 4 << 20, 64
 """The limits for the files that a rank's snapshot includes. The files that were opened last come first."""
-CURE = f"If the run has created the file and no other job writes to it, set {OWN_FILES}=1 to have it restored"
-LIMITS = f"Snapshots include up to {MOST_BYTES >> 20} MB of files that the run has created, without open transactions"
+RECORD_PRECISION = 0.001
+"""The record has times in milliseconds."""
 
 Access = Literal["mapped", "database", "reopened"]
 
@@ -41,6 +42,7 @@ class _UpdatedFile:
     """A file that may change in place.
 
     Attributes:
+        is_own: whether the run has created or emptied it.
         is_reopened: whether steps open it, so that it matters also while it is closed.
         version: its size and modification time at the latest snapshot.
     """
@@ -54,48 +56,75 @@ class _UpdatedFile:
 class FileUpdates:
     """Follows the files that this process changes in place."""
 
-    def __init__(self, writings: Writings, aside: Aside, versions: LastVersions) -> None:
-        self._writings, self._aside = writings, aside
+    def __init__(
+        self, writings: Writings, journal: Journal, aside: Aside, versions: LastVersions, first: FirstVersions
+    ) -> None:
+        self._first = first
+        self._writings = writings
+        self._journal = journal
+        self._aside = aside
         self._versions = versions
         self._files: dict[str, _UpdatedFile] = {}
-        self._owns_new = OWN_FILES.read()
-        self._new = {path for path, each in writings.earlier.items() if each.is_new}
-        self._own = {path for path, each in writings.earlier.items() if each.is_own}
-        self._own = (self._own | self._new if self._owns_new else self._own) - writings.shared
-        self._unshared = set(filter(versions.has_only_own_writes, self._new - self._own - writings.shared))
-        """The files that are the run's own so far. Each attempt checks that again."""
-        self._own |= self._unshared
+        self._own = {path for path, each in writings.earlier.items() if each.is_own or each.is_new}
         self._changed_at = {path: _version(path)[1] for path in writings.earlier}
-        self._told: set[int] = set()
+        self._has_obstacle = False
+        versions.check_earlier({path: each.is_database for path, each in writings.earlier.items()})
 
-    def before_open(self, path: str, access: Access, *, is_own: bool, is_new: bool, reopens_in: int | None) -> None:
+    def before_open(self, path: str, access: Access, *, is_own: bool, reopens_in: int | None) -> None:
         """Notes a call that opens a file to change it. ``reopens_in`` is the stage, if a step keeps the content."""
-        if (is_new or not os.path.lexists(path)) and len(self._new) < MOST_NEW:
-            self._new.add(path)
-            is_own |= self._owns_new
-        self._versions.before_open(path)
-        self._files[path] = file = self._files.pop(path, None) or _UpdatedFile(access, is_own or self._stays_own(path))
-        if access == "mapped":
+        if access == "database":
+            self._versions.add_database(path)
+            if not os.path.lexists(path):
+                self._versions.await_write(path)
+        else:
+            self._versions.before_write(path)
+        self._files[path] = file = self._files.pop(path, None) or _UpdatedFile(access, is_own or path in self._own)
+        if access != "reopened":
             # A resume has restored the file without knowing how the script opens it.
             file.access = access
         if reopens_in is not None:
+            if access == "reopened" and is_own and not file.is_reopened and path not in self._writings.earlier:
+                self._first.keep(path)
             file.is_reopened = True
             self._record(path, reopens_in)
         if len(self._files) > MOST_FILES:
             del self._files[next(iter(self._files))]
 
+    def before_overwrite(self, path: str) -> None:
+        """Notes a call that opens a file to empty it."""
+        if self._is_followed(path):
+            self._versions.before_write(path)
+
     def after_open(self, path: str, file: object) -> None:
-        """Follows the writes to a file that the run has created, and that other jobs could write too."""
-        if path in self._new and (known := self._files.get(path)) and not known.is_own:
+        """Follows the writes to a file that Python has opened, if it is one that changes in place."""
+        if self._is_followed(path):
             self._versions.follow(path, file)
+
+    def lose_track(self, path: str) -> None:
+        """Notes that the script writes a file in a way that may not be followed, so that no other writer shows."""
+        if self._is_followed(path):
+            self._versions.lose_track(path)
+
+    def after_close(self, path: str) -> None:
+        """Notes that compiled code has closed a file."""
+        if self._is_followed(path):
+            self._versions.after_write(path)
+
+    def connection_class(self, path: str) -> type:
+        """Returns a ``factory`` for ``sqlite3.connect`` whose writes to a database are followed."""
+        return databases.watched_connection(path, self._versions)
 
     def has(self, path: str) -> bool:
         """Whether `before_open` has been called for a file that still matters."""
         return path in self._files
 
+    def had(self, path: str) -> bool:
+        """Whether the steps of an earlier attempt have reopened a file to change it."""
+        return path in self._writings.earlier and not self._writings.earlier[path].in_setup
+
     def is_shared(self, path: str) -> bool:
-        """Whether earlier attempts have changed a file that other jobs may write too."""
-        return path in self._writings.earlier and path not in self._own
+        """Whether another job or a second rank writes a file too."""
+        return path in self._writings.shared or self._versions.has_other_writer(path)
 
     def holds(self, path: str) -> bool:
         """Whether an open file is a mapped array or a database, and so no stream."""
@@ -114,20 +143,23 @@ class FileUpdates:
                 self._writings.end(path)
                 continue
             before, file.version = file.version, _version(path)
-            # A new file may prove to be the run's own, if the repeated setup code removes it.
-            is_wanted = (file.is_own or path in self._new) and file.version[0] <= room
-            content = _read(path, file.access) if is_wanted else None
+            is_changed = file.version[1] > trains_since or path in self._writings.earlier
+            # A file from before the run may be a dataset, and no other writer of a mapping would show.
+            is_output = file.is_own or (file.access != "mapped" and is_changed)
+            is_wanted = is_output and not self.is_shared(path)
+            content = self._read(path, file.access) if is_wanted and file.version[0] <= room else None
             room -= len(content or b"")
             if content is not None or (file.version[1] > trains_since and (path in held or before != file.version)):
                 found[path] = content
                 self._record(path, stage)
-        self._warn([path for path, content in found.items() if content is None])
+                if content is None and file.is_own and is_wanted:
+                    self._note_obstacle(path)
         return found
 
     def before_script(self) -> None:
         """Moves the run's own files aside, so that the setup code creates them as it did the first time."""
-        own = [path for path in self._own if self._writings.earlier[path].in_setup or not self._is_over(path)]
-        for path, each in self._writings.to_protect(own, self._aside, self._own.__contains__):
+        own = [path for path, each in self._writings.earlier.items() if each.in_setup or not each.is_over]
+        for path, each in self._writings.to_protect(filter(self._is_own, own), self._aside, self._is_own):
             with contextlib.suppress(OSError):
                 self._put_away(path, each.rank)
 
@@ -139,54 +171,109 @@ class FileUpdates:
         """Moves a file aside that repeated setup code removes. If that fails, the file stays."""
         with contextlib.suppress(OSError):
             self._put_away(path, self._writings.earlier[path].rank)
-            self._own |= {path} - self._writings.shared
+            self._own.add(path)
 
-    def give_back(self, held: Collection[str], stage: int | None = None) -> None:
-        """Gives the files that were moved aside their latest content again: all, or those up to ``stage``."""
-        earlier, parts = self._writings.of_rank(), []
-        for path, piece in self._aside.waiting(earlier).items():
-            if stage is None or earlier[path].stage <= stage:
-                try:
-                    self._changed_at[path] = self._aside.file_of(piece).stat().st_mtime
+    def after_earlier_loop(
+        self, saved: Mapping[str, bytes | None], snapshot_at: float, held: Collection[str], stage: int
+    ) -> None:
+        """Gives the files their content at the last state of a finished loop, from which that loop goes on.
+
+        Their latest versions wait for the resume. ``saved`` is a result of `at_snapshot`.
+        """
+        saved = self._with_first_versions(saved, snapshot_at)
+        earlier = self._writings.of_rank()
+        waiting = self._aside.waiting(earlier)
+        for path in list(waiting):
+            if (content := saved.get(path)) is not None:
+                self._restore(path, content)
+            if content is not None or self._is_later(path, saved, snapshot_at) or earlier[path].stage > stage:
+                del waiting[path]
+        self._give_back(waiting, held)
+
+    def resume(self, saved: Mapping[str, bytes | None], snapshot_at: float, held: Collection[str]) -> None:
+        """Restores ``saved``, a result of `at_snapshot`."""
+        saved = self._with_first_versions(saved, snapshot_at)
+        earlier = self._writings.of_rank()
+        waiting = self._aside.waiting(earlier)
+        later = {path for path in waiting if self._is_later(path, saved, snapshot_at)}
+        for path in later:
+            with contextlib.suppress(OSError):
+                self._aside.release(waiting.pop(path))
+        self._give_back(waiting, held)
+        ahead = []
+        for path in earlier.keys() - later:
+            is_changed = self._changed_at[path] > snapshot_at
+            if (content := saved.get(path)) is not None:
+                is_ahead = not self._restore(path, content)
+            elif path in held:
+                # A write to a mapping need not change the file's time, and neither does an open transaction.
+                is_ahead = path in saved or is_changed
+            else:
+                is_ahead = is_changed and not earlier[path].in_setup
+            if is_ahead and self._is_own(path) and self._access_of(path) != "mapped":
+                note_lost(f"the earlier content of {shown_path(path)}, which training changes in place")
+            elif is_ahead:
+                ahead.append(path)
+        self._name_ahead(ahead)
+
+    def start_over(self, stage: int) -> None:
+        """Names the files that keep the steps of the loop ``stage``, although that begins again."""
+        earlier = self._writings.of_rank().items()
+        self._name_ahead([path for path, each in earlier if each.stage == stage and not self._is_own(path)])
+
+    def _name_ahead(self, paths: list[str]) -> None:
+        if shown := tuple(sorted(map(shown_path, paths))):
+            if all(map(self.is_shared, paths)):
+                reason = "others write there too"
+            else:
+                reason = "no snapshot has the earlier content"
+            tell_user(f"the repeated steps may be in {some(shown, ', ')} twice, because {reason}", shown)
+
+    def _give_back(self, waiting: Mapping[str, Piece], held: Collection[str]) -> None:
+        """Gives files that were moved aside their latest content again."""
+        parts = []
+        for path, piece in waiting.items():
+            try:
+                self._changed_at[path] = self._aside.file_of(piece).stat().st_mtime
+                with self._versions.writing(path):
+                    if self.is_shared(path) and os.path.lexists(path):
+                        raise OSError("another job has written the file during the setup code")
                     self._refill(path, piece) if path in held else self._aside.put_back(piece)
-                except OSError:
-                    with contextlib.suppress(OSError):
-                        parts.append(shown_path(self._aside.put_beside(piece)))
+            except OSError:
+                with contextlib.suppress(OSError):
+                    parts.append(shown_path(self._aside.put_beside(piece)))
         if parts:
             tell_user(f"the resume can't continue some files, so their earlier parts are kept as {some(parts, ', ')}")
 
-    def resume(self, saved: Mapping[str, bytes | None], snapshot_at: float, held: Collection[str]) -> None:
-        """Restores ``saved``, a result of `at_snapshot`, and names the files that may be ahead of the snapshot."""
-        ahead = []
-        for path, each in self._writings.of_rank().items():
-            access: Access = "database" if each.is_database else "reopened"
-            if (content := saved.get(path)) is not None:
-                self._files.setdefault(path, _UpdatedFile(access, self._stays_own(path), is_reopened=True))
-                ahead += [path] * (not self._restore(path, access, content))
-            elif path in held:
-                # A write to a mapping need not change the file's time.
-                ahead += [path] * (path in saved or self._changed_at[path] > snapshot_at)
-            elif not each.in_setup and self._changed_at[path] > snapshot_at:
-                ahead.append(path)
-            if path in self._unshared:
-                self._versions.note_restored(path)
-        if shown := tuple(map(shown_path, ahead)):
-            tell_user(
-                f"the resume can't take {some(shown, ', ')} back to step {self._aside.step}, so the repeated steps may "
-                f"be in there twice. {LIMITS if self._own.issuperset(ahead) else CURE}",
-                shown,
-            )
+    def _with_first_versions(self, saved: Mapping[str, bytes | None], snapshot_at: float) -> dict[str, bytes | None]:
+        """Adds the files that were written before a snapshot, and first reopened after it."""
+        first_at = self._writings.first_at
+        found: dict[str, bytes | None] = {
+            path: version.content
+            for path, version in self._first.earlier.items()
+            if version.changed_at <= snapshot_at < first_at.get(path, 0.0) + RECORD_PRECISION
+        }
+        return found | dict(saved)
 
-    def explain_failed_setup(self) -> None:
-        """Names the files that the failed setup code has opened, and that it had to create the first time."""
-        if found := [*map(shown_path, self._files.keys() & self._changed_at.keys() & self._new - self._own)]:
-            tell_user(f"the restarted script has found its earlier {some(found, ', ')}, and may fail for that. {CURE}")
+    def _is_own(self, path: str) -> bool:
+        return path in self._own and not self.is_shared(path)
 
-    def _stays_own(self, path: str) -> bool:
-        return path in self._own and path not in self._unshared
+    def _is_followed(self, path: str) -> bool:
+        return path in self._files or path in self._writings.earlier
 
-    def _is_over(self, path: str) -> bool:
-        return self._writings.earlier[path].is_over
+    def _is_later(self, path: str, saved: Collection[str], snapshot_at: float) -> bool:
+        """Whether training has first written a file after a snapshot, so that it is right as the setup code left it."""
+        latest = self._writings.earlier[path]
+        first = self._journal.first.get(path)
+        began_at = first.at if first and first.is_of_loop else self._writings.first_at[path]
+        if latest.is_new and not latest.is_over:
+            began_at = latest.at
+        return path not in saved and not latest.in_setup and 0 < snapshot_at < began_at + RECORD_PRECISION
+
+    def _access_of(self, path: str) -> Access:
+        if file := self._files.get(path):
+            return file.access
+        return "database" if self._writings.earlier[path].is_database else "reopened"
 
     def _record(self, path: str, stage: int) -> None:
         file = self._files[path]
@@ -196,24 +283,22 @@ class FileUpdates:
             stage,
             is_own=file.is_own,
             in_setup=not file.is_reopened,
-            is_new=path in self._new,
+            is_new=not os.path.lexists(path),
             is_database=is_database,
         )
 
-    def _warn(self, paths: list[str]) -> None:
-        new = {path: key for path in paths if (key := names.pattern_of(path)) not in self._told}
-        self._told.update(new.values())
-        if shown := tuple(map(shown_path, new)):
-            call_off_drill(f"a resume can't take back what training changes in {shown[0]}")
-            tell_user(
-                f"training changes {some(shown, ', ')} in place, and a resume can't take that back: the file may then "
-                f"have some steps twice, or lack some. {LIMITS}",
-                shown,
-            )
+    def _note_obstacle(self, path: str) -> None:
+        """Notes a file that snapshots lack. The repeated steps often write the same bytes to a mapping again."""
+        if not self._has_obstacle:
+            self._has_obstacle = True
+            limits = f"up to {MOST_BYTES >> 20} MB without an open transaction"
+            cause = f"{shown_path(path)}, which training changes in place (they hold {limits})"
+            note_obstacle(Obstacle(cause, Rung.REPLAY, is_certain=False))
 
     def _put_away(self, path: str, rank: int) -> None:
         if self._writings.earlier[path].is_database:
-            databases.recover(path)
+            with self._versions.writing(path):
+                databases.recover(path)
         self._aside.remove(path, is_waiting=True, rank=rank)
 
     def _refill(self, path: str, piece: Piece) -> None:
@@ -226,31 +311,41 @@ class FileUpdates:
             fill_from(path, str(kept))
         self._aside.drop(piece)
 
-    def _restore(self, path: str, access: Access, content: bytes) -> bool:
+    def _restore(self, path: str, content: bytes) -> bool:
         """Returns whether the file has ``content`` afterwards."""
-        if (present := _read(path, access)) == content:
-            return True
+        access = self._access_of(path)
+        self._files.setdefault(path, _UpdatedFile(access, path in self._own, is_reopened=True))
+        present = self._read(path, access)
+        if present != content:
+            if os.path.lexists(path) and (present is None or self.is_shared(path)):
+                return False
+            try:
+                os.makedirs(os.path.dirname(path), exist_ok=True)
+                with self._versions.writing(path):
+                    self._overwrite(path, access, present, content)
+            except OSError:
+                return False
+        return True
+
+    def _overwrite(self, path: str, access: Access, present: bytes | None, content: bytes) -> None:
+        if access != "database":
+            self._aside.overwrite(path, content)
+            return
+        if present:
+            self._aside.keep(path, present)
+        databases.fill(path, content)
+
+    def _read(self, path: str, access: Access) -> bytes | None:
         with contextlib.suppress(OSError):
-            if path in self._own or not os.path.lexists(path):
-                if access != "database":
-                    self._aside.overwrite(path, content)
-                elif present is not None or not os.path.lexists(path):
-                    self._aside.keep(path, present or b"")
-                    databases.fill(path, content)
-                else:
-                    return False
-                return True
-        return False
+            if os.path.isfile(path) and access == "database":
+                # The last connection merges the write-ahead log.
+                with self._versions.writing(path):
+                    return databases.content_of(path)
+            if os.path.isfile(path):
+                return Path(path).read_bytes()
+        return None
 
 
 def _version(path: str) -> tuple[int, float]:
     """Returns the size and the modification time of a file, with the write-ahead log that a database may have."""
-    found = [os.stat(each) for each in (path, f"{path}-wal") if os.path.isfile(each)]
-    return sum(each.st_size for each in found[:1]), max((each.st_mtime for each in found), default=0.0)
-
-
-def _read(path: str, access: Access) -> bytes | None:
-    with contextlib.suppress(OSError):
-        if os.path.isfile(path):
-            return databases.content_of(path) if access == "database" else Path(path).read_bytes()
-    return None
+    return os.path.getsize(path) if os.path.isfile(path) else 0, changed_at(path) / 1e9

@@ -19,18 +19,21 @@ class Writings:
 
     Attributes:
         earlier: for each path, the latest event of the earlier attempts.
+        first_at: for each path, the time of its first event.
         shared: the paths that several ranks of one attempt have written.
     """
 
     def __init__(self, record: RunRecord, events: list[Event], writer: Writer) -> None:
         self._record, self._writer, self._present = record, writer, dict[str, Writing]()
         self.earlier, self.shared = dict[str, Writing](), set[str]()
+        self.first_at: dict[str, float] = {}
         for each in only(Writing, events):
             if each.writer == writer:
                 before = self.earlier.get(path := record.absolute(each.path), each)
                 if (before.job, before.restarts) == (each.job, each.restarts) and before.rank != each.rank:
                     self.shared.add(path)
                 self.earlier[path] = each
+                self.first_at.setdefault(path, each.at)
 
     def of_rank(self) -> dict[str, Writing]:
         """Returns the part of `earlier` that this rank has recorded."""
