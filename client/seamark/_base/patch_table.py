@@ -259,6 +259,8 @@ REGISTERED = (
           "Add the patched functions, so that feature checks give the same answers."),
     Patch("io.FileIO.write", "_auto/files/logs.py", When.AUTO,
           "Track the data appended to each open log, so that repeated steps and headers appear once."),
+    Patch("io.FileIO.{fileno,close}", "_auto/files/children.py", When.AUTO,
+          "Notice that a log is a subprocess's output, so that its lines appear once too."),
     Patch("sys.addaudithook", "_verifying/guard.py", When.VERIFY, "Keep the runs from changing the script's files."),
     Patch("torch.optim.optimizer.register_optimizer_step_pre_hook", "_worker/activity/updates.py", When.SNAPSHOTS,
           "Find the training loop, report progress, compare repeated steps, and wait for a snapshot's copy."),

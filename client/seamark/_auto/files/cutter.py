@@ -95,6 +95,10 @@ class LogCutter:
         """Whether an earlier attempt has recorded the first bytes of a file."""
         return any(not each.start and not self._is_present(each) for each in self._appends.of(path))
 
+    def has_begun_after(self, path: str, point: LogPoint) -> bool:
+        """Whether the earlier attempts have recorded a file from its first bytes on, but none before ``point``."""
+        return self.knows_start(path) and all(each.at > point.at for each in self._own(path))
+
     def is_written_again(self, path: str, line: bytes) -> bool:
         """Whether a write of this attempt has begun with ``line``."""
         present = (each for each in self._appends.of(path) if self._is_present(each) and each.size)

@@ -270,6 +270,10 @@ class Logs:
         if not self._journal.is_log(path):
             self._resume_other_file(path, point)
             return True
+        if point.size is None and path in self._truncated and self._cutter.has_begun_after(path, point):
+            # At that point, the file had only what the setup code has just written again.
+            self._cutter.cut_earlier_attempts(path, self._old_size(path), floor=0)
+            return True
         is_lacking = bool(point.size) and not is_same and path not in self._unrecorded
         if is_lacking and self._cutter.lacks_lines(path, point, self._old_size(path)):
             return False
