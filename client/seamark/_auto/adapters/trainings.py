@@ -110,7 +110,7 @@ class RecordedTraining(TrainerRecord):
             was_there = was_there or (directory.exists(state) and urls.real(state) != of_run)
         parents = [(each.directory, each.step) for each in script.parent.loops] if script.parent else []
         parent = next(iter(parents[number:]), ("", 0))
-        files = script.travel.step_of_files(number) if script.travel else None
+        files = script.step_of_files(number)
         told = gather((record.host, of_run, state, was_there, parent, files))
         _, of_run, self.directory, self.was_there, self.parent, _ = told[0]
         hosts = [host for host, *_ in told]
@@ -350,9 +350,10 @@ class RecordedTraining(TrainerRecord):
             if RESUME_FROM in os.environ:
                 tell_user("--resume-from names another of this command's trainings, so this one begins at step 0")
                 return
+            if script.saved:
+                return
             with contextlib.suppress(OSError):
-                if not script.saved:
-                    _name_finished(f"{os.path.dirname(script.directory)}/{script.identity}")
+                _name_finished(f"{os.path.dirname(script.directory)}/{script.identity}")
                 _name_unused(directory.unused_states(script.directory, [script.record.program], script.record.roots))
 
     def _begin_provisional_steps(self, saved: Metadata | None) -> None:

@@ -26,7 +26,8 @@ from seamark._auto.files.ranges import (
     shape_of,
     unclaimed_lines,
 )
-from seamark._auto.record.events import RunRecord
+from seamark._auto.record.events import Note, RunRecord, only
+from seamark._auto.record.finished import ENDED_RUN
 from seamark._base.shown_paths import shown_path
 from seamark._worker.connection.notices import some, tell_user
 
@@ -206,6 +207,7 @@ class LogCutter:
     def _cut(
         self, path: str, point: LogPoint, old_size: int, floor: int, chooses: Choice, *, spares_rest: bool = False
     ) -> None:
+        has_ended = any(note.name == ENDED_RUN for note in only(Note, self._record.read(only_host=True)))
         with self._appends.locked():
             everyone = self._appends.of(path)
             ranges = list(filter(chooses, self._own(path)))
@@ -215,7 +217,7 @@ class LogCutter:
                 rest = (each.offset for each in everyone if spares_rest and each.size and not chooses(each))
                 limit = min(rest, default=None)
                 searched = content if limit is None else content[:limit]
-                cut = plan_cut(searched, ranges, point, old_size=old_size, floor=floor)
+                cut = plan_cut(searched, ranges, point, old_size=old_size, floor=floor, are_all_there=has_ended)
                 moved = moved_by(cut.spans, content, everyone)
             if cut.spans:
                 self._aside.cut_out(path, cut.spans, repeated_from=old_size, is_foreign=False)

@@ -156,8 +156,7 @@ class Logs:
             self._contended.clear()
         for path in are_open & (self._truncated | self._new | self._lent.paths):
             self._take_for_log(path)
-        while self._with_first_line:
-            self._mark(self._with_first_line.pop(), "table")
+        self.accept_first_lines()
         if self._position.phase in IN_LOOP:
             self._follow_forks()
         changed, self._changed = self._changed | are_open, set(are_open)
@@ -170,6 +169,11 @@ class Logs:
                 if path not in self._appended:
                     self._check_sole_writer(path, self._sizes[path])
         return {self._record.portable(path): size for path, size in self._sizes.items()}
+
+    def accept_first_lines(self) -> None:
+        """Makes logs of the files with a single line. No failure has followed it, so it is no marker."""
+        while self._with_first_line:
+            self._mark(self._with_first_line.pop(), "table")
 
     def _follow_forks(self) -> None:
         for path, is_of_loader in self._forked.paths().items():

@@ -206,6 +206,7 @@ class Outputs:
     def finish(self, *, is_last_rank: bool) -> None:
         """Settles the files of a finished run. Each rank calls it, and the last one once more."""
         self.logs.flush()
+        self.logs.accept_first_lines()
         self.writers.streams.note_closed()
         self.writers.finish()
         self.aside.settle(is_end=True, of_all_ranks=is_last_rank)

@@ -115,7 +115,13 @@ class LogCut(NamedTuple):
 
 
 def plan_cut(
-    content: Content, ranges: Sequence[AppendedRange], point: LogPoint, *, old_size: int, floor: int = 0
+    content: Content,
+    ranges: Sequence[AppendedRange],
+    point: LogPoint,
+    *,
+    old_size: int,
+    floor: int = 0,
+    are_all_there: bool = False,
 ) -> LogCut:
     """Returns the cut that takes out of ``content`` what ``ranges`` have appended after ``point``.
 
@@ -123,13 +129,16 @@ def plan_cut(
         ranges: the ranges of one rank, the oldest first.
         old_size: the size of the file before this attempt has written to it.
         floor: the offset before which all bytes stay.
+        are_all_there: whether the file surely has the ranges, which another run's cut may have moved to the front.
     """
     earlier = [each for each in ranges if each.at <= point.at]
     later = [each for each in ranges if each.at > point.at]
     spans: list[ByteSpan] = []
     changed: list[AppendedRange] = []
     has_earlier = True
-    cursor = later[0].offset if later and not earlier else None
+    cursor = None
+    if later and not earlier:
+        cursor = max(later[0].offset - FARTHEST_MOVE, 0) if are_all_there else later[0].offset
     searches = MOST_SEARCHES_IN_VAIN
     for each in (*earlier[-1:], *later):
         is_earlier = each.at <= point.at

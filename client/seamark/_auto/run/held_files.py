@@ -12,10 +12,12 @@ import fcntl
 import os
 import shutil
 from collections.abc import Collection, Iterable, Iterator
+from pathlib import Path
 
 from seamark._auto.files.journal import NO_OUTPUT, Journal, outermost
 from seamark._auto.record.events import Event, RunRecord, Writing, only
 from seamark._auto.record.names import DIRECTORY, checksum
+from seamark._base import files
 from seamark._checkpoint_files.saving import writing
 
 MOST_FILES = 20_000
@@ -41,13 +43,17 @@ class HeldFiles:
         """Whether any file is held."""
         return os.path.isdir(self._folder)
 
-    def hold(self, paths: Iterable[str]) -> None:
-        """Links those of ``paths`` that have no link yet."""
+    def hold(self, paths: Iterable[str], *, copied: Collection[str] = ()) -> None:
+        """Links those of ``paths`` that have no link yet. Those in ``copied`` may be rewritten in place."""
         for number, path in enumerate(paths):
             link = os.path.join(self._folder, TOP + self._record.portable(path))
             with contextlib.suppress(OSError):
                 os.makedirs(os.path.dirname(link), exist_ok=True)
-                _link(path, link, is_hard=number < MOST_FILES)
+                if path in copied and (not os.path.exists(link) or os.path.samefile(link, path)):
+                    files.write(Path(link), Path(path))
+                    shutil.copystat(path, link)
+                else:
+                    _link(path, link, is_hard=number < MOST_FILES)
             if number == MOST_FILES:
                 return
 

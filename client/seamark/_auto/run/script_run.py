@@ -143,6 +143,8 @@ class ScriptRun:
         self._roots: dict[str, str] = {}
         """The roots of all records of this process, which grow once the events show where folders have moved."""
         self._set = -1
+        self._has_lost_files = False
+        """Whether another training of the command has overwritten a file that this run's steps have written."""
         self._store: Any = None
         self._memory: HostMemory | None = None
         self._held: HeldFiles | None = None
@@ -246,6 +248,9 @@ class ScriptRun:
 
         seeds = (each.seed for each in (*trainings, *only(TrainingStarted, inherited)) if each.seed)
         self.seed = next(seeds, os.environ.get(AUTO_RESUME, ""))
+        overwritten = done_scripts.overwritten_files(self.directory, earlier, record)
+        of_steps = (record.absolute(each.path) for each in only(Wrote, earlier) if each.is_of_loop)
+        self._has_lost_files = bool(overwritten) and not overwritten.isdisjoint(of_steps)
         self._prepare_replay([*inherited, *earlier], is_in_memory=is_in_memory)
         self.watches_files = number > 0
         if self.travel:
@@ -256,7 +261,7 @@ class ScriptRun:
             self._release_files()
             return
         if self.saved and states and all(each.job != record.job for each in trainings):
-            self._check_outputs(max(event.at for event in earlier if event.job != record.job))
+            self._check_outputs(max(event.at for event in earlier if event.job != record.job), overwritten)
         if self.watches_files:
             self.outputs.before_script()
         if self._held and self.has_state and not self.outputs.script_resumes_itself:
@@ -268,7 +273,7 @@ class ScriptRun:
         if held is None or not held.exists:
             return
         is_protected = all(note.name != UNPROTECTED for note in only(Note, earlier))
-        if is_protected and (is_in_memory or any(map(directory.saved_at, states))):
+        if is_protected and (is_in_memory or finished.has_ended(earlier) or any(map(directory.saved_at, states))):
             held.restore(Journal(earlier, self.record.absolute), self.began_at)
         else:
             held.release()
@@ -355,11 +360,11 @@ class ScriptRun:
             abort_job(abort)
             raise abort from None
 
-    def _check_outputs(self, last_event: float) -> None:
-        """Raises RestartAbort if another job has overwritten this run's outputs."""
+    def _check_outputs(self, last_event: float, of_command: set[str]) -> None:
+        """Raises RestartAbort if another job has overwritten this run's outputs, other than those ``of_command``."""
         first = self.outputs.journal.first
         since = max(last_event, directory.saved_at(self.record.absolute(self.saved[-1].directory)))
-        changed = list(self.outputs.seals.broken(first, since))
+        changed = list(self.outputs.seals.broken((path for path in first if path not in of_command), since))
         numbered = {path for path, each in first.items() if each.is_new and re.search(r"\d$", path)}
         is_taken = any(first[path].kind == "checkpoint" or not numbered.isdisjoint(ancestors(path)) for path in changed)
         text = f"since this run has stopped, something else has rewritten {some([*map(shown_path, changed)], ', ')}"
@@ -400,7 +405,9 @@ class ScriptRun:
                 self.saved.pop()
             self.has_state = saved_at > 0
             prefers_newer = self.saved[-1].prefers_newer and RESUME_STEP not in os.environ
-            resumes_itself = (prefers_newer or not self.has_state) and self._script_saved_at(earlier) > saved_at
+            # A finished training that is too short for a checkpoint begins again, and so takes its lines back.
+            may_resume = prefers_newer or not (self.has_state or finished.has_ended(earlier))
+            resumes_itself = may_resume and not self._has_lost_files and self._script_saved_at(earlier) > saved_at
         if self.notes.get(UNPROTECTED):
             # Only the script's own checkpoints have the progress.
             resumes_itself = True
@@ -490,6 +497,12 @@ class ScriptRun:
         return [each.loop for each in self.saved if each.loop[0]]
 
     # --- the trainings -------------------------------------------------------------------------------------
+
+    def step_of_files(self, training: int) -> int | None:
+        """Returns the last step of a training loop for which this host has the files; None if it has those of all."""
+        if self._has_lost_files:
+            return 0
+        return self.travel.step_of_files(training) if self.travel else None
 
     def note(self, name: str, value: Any = True) -> None:
         """Records a named value for later attempts, unless it is unchanged."""
@@ -687,6 +700,15 @@ class ScriptRun:
         if self.is_left_to_script and not launched.own_rank():
             # Its states are unused, and without them the same command is protected again.
             finishing.close_as_recorded(is_kept=False)
+
+    def follow_spawned(self) -> bool:
+        """Finds the directory of the ranks that this script has started. Returns whether they have reached its end."""
+        own = [each for each in self.record.read(only_host=True) if each.program == self.record.program]
+        if not self._may_start_ranks or not finished.has_ended(own):
+            return False
+        if not self.record.places:
+            self._find_directory(self.directory, discards=False)
+        return bool(self.record.places)
 
     def skip(self) -> None:
         """Leaves out a run that `is_left_out`. It is closed if this job succeeds."""

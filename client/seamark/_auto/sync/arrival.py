@@ -86,12 +86,15 @@ class Arrival:
 
     # --- restoring -----------------------------------------------------------------------------------------
 
-    def restore(self, states: Sequence[str], named: Collection[str], whereabouts: FileWhereabouts) -> None:
+    def restore(
+        self, states: Sequence[str], named: Collection[str], whereabouts: FileWhereabouts, *, has_ended: bool = False
+    ) -> None:
         """Restores the outputs, unless another process of this host has. Raises an OSError if a store or a disk fails.
 
         Args:
             states: the state directory of each training loop.
             named: the paths on the script's command line.
+            has_ended: whether the script has reached its end. The last list then needs no state.
         """
         host, hosts = place = own_place(os.environ)
         with writing(), self._ledger.locked():
@@ -108,6 +111,8 @@ class Arrival:
             # Hosts with disks of their own see only their own parts of a state.
             sees_all = hosts == 1 or len(names) > 1
             saved = (saved_states.complete_moments if sees_all else saved_states.begun_moments)(states)
+            if has_ended:
+                saved |= {max(own).moment for own in names.values() if own}
             wanted = saved_states.wanted_moment(states)
             newest = wanted or max(saved, default=choice.START)
             chosen = choice.lists_of_hosts(names, max(saved, default=choice.START)) or {host: None}

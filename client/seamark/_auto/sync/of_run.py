@@ -19,6 +19,7 @@ from seamark._auto.files.write_log import WriteLog
 from seamark._auto.files.writers.databases import COMPANIONS
 from seamark._auto.files.writers.open_files import open_for_writing
 from seamark._auto.files.writers.writings import Writings
+from seamark._auto.record import finished
 from seamark._auto.record.events import Event, RunRecord, Writing, Wrote, only
 from seamark._auto.record.names import checksum
 from seamark._auto.record.outside import left_behind
@@ -36,6 +37,7 @@ from seamark._base.urls import is_url
 from seamark._torch.compilers import named_caches
 from seamark._worker.host import launched
 from seamark._worker.host.host_memory import HostMemory
+from seamark._worker.shell.logs import ShellLog
 
 if TYPE_CHECKING:
     from seamark._state.schema import Metadata
@@ -82,6 +84,9 @@ class Travel:
         self.order.script_folder = os.path.dirname(self._real(command[0]))
         self.order.job_checksum = checksum(record.job)
         of_job = [*filter(None, os.environ.get(JOB_FILES, "").split(os.pathsep)), "/proc/self/fd/1", "/proc/self/fd/2"]
+        # A restored version would take the name from the file that ``tee`` has open.
+        if log := ShellLog.find():
+            of_job.append(log.path)
         self.order.foreign = [*map(self._real, of_job)]
         if not launched.is_below_launcher():
             self.order.keeper = os.getppid()
@@ -121,7 +126,10 @@ class Travel:
             order.directory = directory
             host, hosts = own_place(os.environ)
             ranks = _ranks_of_host() if hosts > 1 else None
-            self._arrival.restore(states, named, FileWhereabouts(self._record, earlier, order, host, ranks))
+            whereabouts = FileWhereabouts(self._record, earlier, order, host, ranks)
+            # Only a script of a command can be left out. Any other resumes from a state.
+            has_ended = finished.has_ended(earlier) and launched.is_below_launcher()
+            self._arrival.restore(states, named, whereabouts, has_ended=has_ended)
 
     def step_of_files(self, training: int) -> int | None:
         """Returns the last step of a training loop for which this host has the files; None if it has those of all."""

@@ -175,8 +175,9 @@ def continue_from(earlier: RankSets) -> None:
 
 
 def leave_out_set(number: int) -> None:
-    """Counts the set ``number`` as started, once each of its ranks has called this instead of training."""
-    if count_start(("left out", number)) == int(os.environ.get("WORLD_SIZE", "1")):
+    """Counts the set ``number`` as started, once its ranks on this host have called this instead of training."""
+    share = max(1, int(os.environ.get("WORLD_SIZE", "1")) // int(os.environ.get("NNODES", "1")))
+    if count_start(("left out", number)) == int(os.environ.get("LOCAL_WORLD_SIZE", share)):
         continue_from(msgspec.structs.replace(rank_sets(), number=number))
 
 

@@ -1,7 +1,7 @@
 """Keeps what a training has printed into a shell's log file, which ``>`` or ``tee`` empties in the command's next job.
 
 The run's directory says where the training's part of the file begins. That part is copied to the directory when the
-training ends, or else before the next job starts its shell. The training then prints it again, if the file has lost it.
+program exits, and before the next job starts its shell. The training then prints it again, if the file has lost it.
 """
 
 from __future__ import annotations
@@ -21,11 +21,15 @@ from typing import NamedTuple
 
 from seamark._base import files, marks
 from seamark._base.environment import STAND_IN
+from seamark._objects.locations import any_store, store_at
+from seamark._objects.store import ObjectStore
 
-PLACE, COPY = "shell-log.json", "shell-log.txt"
-"""The names in the run's directory. `PLACE` is removed once `COPY` is complete."""
+PLACE, COPY = "shell-log-{}.json", "shell-log-{}.txt"
+"""The names in the run's directory, for each host. `PLACE` is removed once `COPY` is complete."""
 TEE_TIMEOUT, TEE_PAUSE = 2.0, 0.05
 """The seconds to wait for ``tee`` to empty its pipe, and for it to write what it has read."""
+PATIENCE = 5.0
+"""The seconds to wait for a bucket that does not answer."""
 
 
 class ShellLog(NamedTuple):
@@ -47,27 +51,31 @@ class ShellLog(NamedTuple):
     def note_in(self, run: str) -> None:
         """Records in a run's directory that its training writes to this log. An earlier attempt may have done so."""
         with contextlib.suppress(OSError):
-            os.makedirs(run, exist_ok=True)
-            files.create(Path(run, PLACE), json.dumps(self).encode())
+            _store(run).put(PLACE.format(own_host()), json.dumps(self).encode(), only_new=True)
 
     def restore_from(self, run: str) -> None:
         """Prints the part that an earlier job has written again, unless the log still has it."""
         with contextlib.suppress(OSError):
-            earlier = _read(os.path.join(run, COPY))
+            earlier = _store(run).get(COPY.format(own_host()))
             if earlier not in _read(self.path):
                 # Only through the shell's own descriptor does the later output come behind it.
                 with open(os.dup(1), "wb") as output:
                     output.write(earlier)
-                files.write(Path(run, PLACE), json.dumps(self).encode())
+                _replace(run, PLACE.format(own_host()), json.dumps(self).encode())
+
+
+def own_host() -> str:
+    """Returns the index of the host on which this program of a command runs."""
+    return os.environ.get("NODE_RANK", "0")
 
 
 def can_repeat_output(run: str) -> bool:
     """Whether the shell loses no output that it needs if the training in the directory ``run`` is left out."""
     if STAND_IN not in os.environ:
         return False
-    if ShellLog.find():
-        return os.path.exists(os.path.join(run, COPY))
     with contextlib.suppress(OSError):
+        if ShellLog.find():
+            return COPY.format(own_host()) in _store(run).listing().objects
         output = os.stat(_output_of_program())
         # The holder leads the session, and reads the pipe to the job's log.
         held = glob.glob(f"/proc/{os.getsid(_stand_in())}/fd/*")
@@ -75,30 +83,46 @@ def can_repeat_output(run: str) -> bool:
     return False
 
 
-def keep_finished(run: str) -> None:
-    """Copies the part of a training that has ended, because the next training may write to the same file."""
-    if os.path.exists(os.path.join(run, PLACE)):
-        with contextlib.suppress(OSError, ValueError):
+def keep(run: str, *, has_ended: bool) -> None:
+    """Copies the part of an exiting program. After its end, the next training may write to the same file."""
+    with contextlib.suppress(OSError, ValueError):
+        if ShellLog.find():
             sys.stdout.flush()
             _wait_for_tee()
-            _keep(run)
-            os.unlink(os.path.join(run, PLACE))
+            _keep(run, own_host())
+            if has_ended:
+                _store(run).delete([PLACE.format(own_host())])
 
 
-def keep_unfinished(runs: str) -> None:
+def keep_unfinished(runs: str, host: str) -> None:
     """Copies the parts of the interrupted trainings whose directories begin with ``runs``, before a shell starts."""
-    for place in glob.glob(f"{glob.escape(runs)}*/{PLACE}"):
-        with contextlib.suppress(OSError, ValueError):
-            _keep(os.path.dirname(place))
+    parent, start = os.path.split(runs)
+    with contextlib.suppress(OSError):
+        for name in _store(parent or ".").listing().folders:
+            with contextlib.suppress(FileNotFoundError, ValueError):
+                if name.startswith(start):
+                    _keep(os.path.join(parent, name), host)
 
 
-def _keep(run: str) -> None:
-    path, start = json.loads(_read(os.path.join(run, PLACE)))
+def _keep(run: str, host: str) -> None:
+    store = _store(run)
+    copy = COPY.format(host)
+    path, start = json.loads(store.get(PLACE.format(host)))
     part = _read(path)[start:]
-    copy = Path(run, COPY)
     # A job that has ended before it could restore the log has left less.
-    if not copy.exists() or len(part) >= copy.stat().st_size:
-        files.write(copy, part)
+    if copy not in store.listing().objects or len(part) >= len(store.get(copy)):
+        _replace(run, copy, part)
+
+
+def _store(run: str) -> ObjectStore:
+    return any_store(run, PATIENCE)
+
+
+def _replace(run: str, name: str, content: bytes) -> None:
+    if store := store_at(run, PATIENCE):
+        store.put(name, content)
+    else:
+        files.write(Path(run, name), content)
 
 
 def _stand_in() -> int:

@@ -85,7 +85,7 @@ def _new_holder(address: str, arrived: WorkerArrived, mark: int) -> HolderLink:
     while marks.kill_marked(mark) and time.monotonic() < end:
         time.sleep(KILL_PAUSE)
     if runs := arrived.environ.get(LOOPS_DIRECTORY):
-        logs.keep_unfinished(runs)
+        logs.keep_unfinished(runs, arrived.environ["NODE_RANK"])
     with socket.socket(socket.AF_UNIX) as listener:
         listener.bind(f"\0{address}")
         listener.listen(socket.SOMAXCONN)
