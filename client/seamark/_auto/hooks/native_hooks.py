@@ -6,13 +6,19 @@ import contextlib
 import functools
 import os
 import sys
+from collections.abc import Iterator
+from pathlib import Path
 from types import FrameType
 from typing import Any
 
+from seamark._auto.files.classifying import decide
+from seamark._auto.files.outputs import Outputs
+from seamark._auto.files.policy import Action, Operation
 from seamark._auto.hooks.callers import note_unwatched, path_of_script
 from seamark._auto.phases import IN_LOOP
 from seamark._auto.run.script_run import current_run
 from seamark._base.after_import import AfterImport
+from seamark._base.files import UNFINISHED
 from seamark._base.patching import before_call, patch
 from seamark._base.user_code import has_hooks
 
@@ -58,6 +64,24 @@ def _is_of_script(frame: FrameType) -> bool:
     return has_hooks(frame.f_code.co_filename) or module == "__main__" or module not in sys.modules
 
 
+@contextlib.contextmanager
+def _creating(outputs: Outputs, path: str, given: Any) -> Iterator[Any]:
+    """Surrounds a call in which compiled code creates or empties the file ``given``, and yields the name for it."""
+    outputs.note_native_write(path)
+    outputs.make_again(path)
+    if decide(outputs, Operation.WRITE, path) is Action.DIVERT:
+        scratch = Path(path).with_name(UNFINISHED + os.urandom(8).hex())
+        try:
+            yield str(scratch)
+        finally:
+            scratch.unlink(missing_ok=True)
+        return
+    is_new = not os.path.lexists(path)
+    yield given
+    if outputs.position.stage and os.path.lexists(path):
+        outputs.add(path, "binary", is_new=is_new)
+
+
 def _patch_h5py() -> None:
     # Python also imports a directory of data that has the name of the library.
     with contextlib.suppress(AttributeError):
@@ -66,6 +90,7 @@ def _patch_h5py() -> None:
 
         def open_file(file: Any, name: Any, mode: Any = "r", *more: Any, **named: Any) -> None:
             run = current_run()
+            around: contextlib.AbstractContextManager[Any] = contextlib.nullcontext(name)
             if run and mode not in ("r", None) and (path := path_of_script(run, name, writes=True)):
                 run.outputs.writers.before_update(path, "reopened", empties=mode not in ("a", "r+"))
                 vars(file)[AFTER_CLOSE] = functools.partial(run.outputs.writers.updates.after_close, path)
@@ -73,12 +98,13 @@ def _patch_h5py() -> None:
                     # Many libraries open a dataset for writing, and never change it.
                     run.outputs.note_sighting(path, "opened")
                 else:
-                    run.outputs.note_native_write(path)
+                    around = _creating(run.outputs, path, name)
             elif run and mode not in ("r", None):
                 note_unwatched(run, name)
             elif run:
                 run.note_input(name)
-            original(file, name, mode, *more, **named)
+            with around as target:
+                original(file, target, mode, *more, **named)
 
         def close_file(file: Any) -> None:
             original_close(file)
@@ -94,14 +120,15 @@ def _patch_parquet() -> None:
 
     def open_file(writer: Any, where: Any, *more: Any, **named: Any) -> None:
         run = current_run()
+        around: contextlib.AbstractContextManager[Any] = contextlib.nullcontext(where)
         if run and (path := path_of_script(run, where, writes=True)):
-            run.outputs.parent_files.before_write(path)
-            run.outputs.note_native_write(path)
+            around = _creating(run.outputs, path, where)
             if run.position.phase in IN_LOOP:
                 run.outputs.writers.rewrites.before_write(path)
         elif run:
             note_unwatched(run, where)
-        original(writer, where, *more, **named)
+        with around as target:
+            original(writer, target, *more, **named)
 
     patch(kind, "__init__", open_file)
     before_call(sys.modules["pyarrow.parquet"], "read_table", _note_input)

@@ -57,6 +57,8 @@ class Rewrites:
     def resume(self, saved: Mapping[str, int]) -> None:
         """Keeps a copy of each file in ``saved``, a result of `at_snapshot`, until it is rewritten."""
         waiting = self._aside.waiting(saved)
+        # What an earlier loop has written in this process is not the resumed script's version.
+        self._opened.difference_update(saved)
         for path, size in saved.items():
             with contextlib.suppress(OSError):
                 if path not in waiting and os.path.getsize(path) <= LARGEST:
