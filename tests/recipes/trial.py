@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from recipes import full_host, machines, probe, shells, text_logs
 from recipes.changes import TRUE_REASONS, ChangingUser, make_change
-from recipes.choices import PLAIN, Recipe, is_full_host, is_valid, writers_in
+from recipes.choices import PLAIN, Recipe, is_full_host, is_valid
 from recipes.cuts import cutting
 from recipes.failures import Plan, failure_kinds, planned_failures
 from recipes.falls import falls_in, has_true_cause, obstacles_of, reason_in
@@ -30,7 +30,6 @@ from recipes.trees import comparable, differing, tree_of
 from recipes.wide_data import other_batches
 
 OF_CHANGES = r"edited|changed"
-OF_MEMMAP = r"the script has not closed these files.*: (\S*mapped-\d\.dat(, )?)+$"
 OF_CUT_SAVES = r"the run resumes from step \d+, because a host lacks the files of step \d+"
 OF_LAUNCHERS = r"Restarts are faster if Seamark starts the ranks"
 OF_FINISHED = r"has finished training \d+ of this command, which is left out"
@@ -314,8 +313,6 @@ def _needless_warnings(plain: Path, job: Path, recipe: Recipe, outcome: Outcome)
     topics = obstacles_of(recipe)
     if recipe["change"] != "no":
         topics.append(OF_CHANGES)
-    if "memmap" in writers_in(recipe) and recipe["machines"] != "same":
-        topics.append(OF_MEMMAP)
     if recipe["cut_save"] != "no":
         topics.append(OF_CUT_SAVES)
     if recipe["shell"] != "no":

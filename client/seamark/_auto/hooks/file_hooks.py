@@ -29,6 +29,7 @@ from seamark._auto.record.events import Kind
 from seamark._auto.record.fingerprint import CONFIGURATIONS, LARGEST_SOURCE, MOST_SOURCES
 from seamark._auto.record.input_files import is_data
 from seamark._auto.run.script_run import ScriptRun, current_run
+from seamark._auto.sync import disks
 from seamark._base import kept_sources
 from seamark._base.patching import patch, patch_all
 from seamark._base.system_calls import memfd_create
@@ -54,6 +55,8 @@ def install(run: ScriptRun) -> None:
     ]  # fmt: skip
     if run.position.phase in REPLAY:
         hooks += [(os, "stat", _stat), (os, "lstat", _stat), (os, "listdir", _list), (os, "scandir", _scan)]
+    if not _installed:
+        os.register_at_fork(after_in_child=lambda: disks.disown_inherited_files() if run.travel else None)
     hooks = [each for each in hooks if each not in _installed]
     _installed.extend(hooks)
     patch_all([(module, name, functools.partial(hook, run, getattr(module, name))) for module, name, hook in hooks])

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import gc
-import io
 import os
 import sys
 from collections.abc import Sequence
@@ -13,6 +11,7 @@ from typing import NoReturn
 from seamark._auto.record import directory
 from seamark._auto.record.events import Note, RunRecord, only
 from seamark._auto.sync.of_run import Travel
+from seamark._auto.sync.unclosed import complete_open_files
 from seamark._base.exceptions import ABORT_EXIT_CODE
 from seamark._checkpoint_files.saving import writing
 from seamark._objects.locations import store_at
@@ -21,7 +20,6 @@ from seamark._worker.connection.notices import abort_job, tell_user
 
 ENDED = "script has ended"
 """The name of the `Note` of a rank that has begun to store the end of the run."""
-BUFFERED_FILES = (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom)
 
 
 class Ending:
@@ -59,7 +57,7 @@ class Ending:
     def store_own_part(self, run: str, record: RunRecord, travel: Travel | None) -> None:
         """Stores this rank's final state, and the outputs of its host if it is the last rank there."""
         if travel and travel.is_on:
-            _flush_files()
+            complete_open_files()
         record.add(Note(ENDED), uploads=False)
         self.write_final_state()
         if self._error and store_at(run):
@@ -101,13 +99,6 @@ class Ending:
 def _is_upload(run: str, travel: Travel | None) -> bool:
     """Whether the run's directory is meant to outlive this machine's files."""
     return store_at(run) is not None or (travel is not None and travel.is_on)
-
-
-def _flush_files() -> None:
-    """Writes the buffers of the files that the script has left open, as Python would do a moment later."""
-    for file in [each for each in gc.get_objects() if type(each) in BUFFERED_FILES]:
-        with contextlib.suppress(OSError, ValueError, RuntimeError):
-            file.flush()
 
 
 def _fail(what: str, error: OSError | str) -> NoReturn:

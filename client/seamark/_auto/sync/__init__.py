@@ -12,6 +12,7 @@ ledger         what a host knows of the outputs, in memory that outlives the ran
 order          what a rank tells the processes that send its host's outputs
 survey         gathers the evidence for a selection, and names the files that stay behind
 sending        uploads what has changed, and publishes a list
+unclosed       completes the files that a finished script has left open, before they are sent
 courier        the process that does so during training
 dispatch       has the courier send the outputs before a checkpoint is written
 saved_states   which steps have a state

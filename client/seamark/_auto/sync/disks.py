@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
+import io
 import os
 import re
 import struct
@@ -16,12 +17,15 @@ from seamark._base.disk_space import nearest_existing
 from seamark._base.environment import AUTO_RESUME
 from seamark._base.files import UNFINISHED
 from seamark._base.proc import stat_fields
+from seamark._base.system_calls import memfd_create
 from seamark._objects.mount import DRIVERS
 
 NETWORK = re.compile(
     r"nfs|lustre|gpfs|beegfs|ceph|cifs|smb|gluster|wekafs|panfs|juicefs|sshfs|daos|mfs|moosefs|lizardfs"
 )
 AT_FDCWD, STATX_BTIME, BTIME_OFFSET = -100, 0x800, 80
+INHERITED = "seamark-inherited"
+"""The name of the file in memory that lists the descriptors which a forked child has got from its parent."""
 
 
 class Disk(NamedTuple):
@@ -123,12 +127,41 @@ def writers(seed: str, keeper: int) -> HostWriters:
     return found
 
 
+def disown_inherited_files() -> None:
+    """Keeps `writers` from counting the descriptors that this process has now. Call it in a forked child.
+
+    A loader's worker holds all files that were open when it started, also after the script has closed them.
+    """
+    with contextlib.suppress(OSError):
+        inherited = " ".join(map(_identity, _writable_descriptors(os.getpid())))
+        # The list ends with this process, and other processes can read it.
+        os.write(memfd_create(INHERITED), inherited.encode())
+
+
 def _written_by(pid: int) -> set[str]:
-    paths = set()
+    found = _writable_descriptors(pid)
+    inherited: set[str] = set()
+    for link, path in found.items():
+        if path.startswith(f"/memfd:{INHERITED}"):
+            with contextlib.suppress(OSError), io.FileIO(link) as file:
+                inherited.update(file.readall().decode().split())
+    return {path for link, path in found.items() if not inherited or _identity(link) not in inherited}
+
+
+def _writable_descriptors(pid: int) -> dict[str, str]:
+    """Maps the links in /proc of a process's descriptors that can write to their paths."""
+    found = {}
     with contextlib.suppress(OSError), os.scandir(f"/proc/{pid}/fd") as entries:
         for entry in entries:
             with contextlib.suppress(OSError):
                 # The link's mode is the descriptor's.
                 if entry.stat(follow_symlinks=False).st_mode & 0o200 and (path := os.readlink(entry))[0] == "/":
-                    paths.add(path)
-    return paths
+                    found[entry.path] = path
+    return found
+
+
+def _identity(link: str) -> str:
+    """Returns a word for a descriptor's number together with its file."""
+    with contextlib.suppress(OSError):
+        return f"{os.path.basename(link)}:{os.stat(link).st_ino}"
+    return ""

@@ -92,6 +92,10 @@ class Selection:
             self._take_seen(path, needs_change=path in self.in_the_way)
         for path in ownership.opened - ownership.written:
             self._take_seen(path, needs_change=True)
+        # SQLite may write all changes to its log, and that is of no use without the database.
+        for path, status in list(found.outputs.items()):
+            if path.endswith("-wal") and status.st_size:
+                self._take_seen(path.removesuffix("-wal"), needs_change=False)
         for path in self.barriers.included:
             self._take_seen(path, needs_change=False)
             self._take_all(path)
@@ -241,7 +245,9 @@ class Selection:
 
     def _note_strays(self, root: str, folders: Collection[str]) -> None:
         for path, _ in self._changed_files(root, but=folders, spares_code=True):
-            if self.barrier_of(path) is None:
+            # SQLite keeps such a file only for the moment of a transaction.
+            is_journal = path.removesuffix("-journal") in self._found.outputs
+            if self.barrier_of(path) is None and not is_journal:
                 self._found.strays.append(path)
 
     def _changed_files(

@@ -15,6 +15,8 @@ from msgspec.structs import replace
 
 from seamark._auto.files.appends import Appends
 from seamark._auto.files.series import CLOCK_TICK
+from seamark._auto.files.writers import databases
+from seamark._auto.files.writers.writings import Writings
 from seamark._auto.record.names import is_below, portable
 from seamark._auto.sync import choice, disks, lists, saved_states, secret_files
 from seamark._auto.sync.comparing import has_chunk, stamp_of
@@ -114,12 +116,23 @@ class Sender:
             raise StoreError(f"can't read {some(sorted(self._missing), ', ')}")
         if unread := sorted(self._missing | self._denied):
             warnings.append(f"these outputs can't be read, and are lost with this machine: {some(unread, ', ')}")
-        are_open = [path for path, entry in held.entries.items() if entry.is_open and not self._is_text(path)]
-        if is_final and are_open:
+        if is_final and (are_open := self._unfinished()):
             warnings.append(
                 f"the script has not closed these files, so their copies may lack the end: {some(are_open, ', ')}"
             )
         return warnings
+
+    def _unfinished(self) -> list[str]:
+        """Returns the open files whose writers may still have something to add. Some are whole at any time."""
+        survey = self._survey
+        in_place = Writings(survey.record, survey.events, "update").earlier
+
+        def is_whole(path: str) -> bool:
+            updated = in_place.get(survey.absolute(path))
+            is_updated = updated is not None and not updated.is_over
+            return is_updated or self._is_text(path) or databases.is_part_of_database(self._source(path))
+
+        return [path for path, entry in self._held.entries.items() if entry.is_open and not is_whole(path)]
 
     def _is_log(self, path: str) -> bool:
         return path.endswith(LOGS) or self._survey.ownership.is_log(self._survey.absolute(path))

@@ -36,6 +36,7 @@ class Survey:
     """One look at a host's files. Create it within ``Ledger.locked``. Raises an OSError if the record can't be read.
 
     Attributes:
+        events: those of the run's record.
         findings: the outputs, and the files that stay behind, by their absolute paths.
         moved: where the outputs are that a restart has moved aside until it resumes.
         roots: the directories whose outputs this host sends.
@@ -48,11 +49,11 @@ class Survey:
         self.record = RunRecord(order.roots, order.program, ledger.memory, order.record)
         self.record.places.append(order.directory)
         try:
-            events = [each for each in self.record.read() if each.program == order.program]
+            self.events = [each for each in self.record.read() if each.program == order.program]
         except RestartAbort as error:
             kind = BucketUnreachableError if is_unreachable(error) else StoreError
             raise kind(error.reason) from None
-        self.journal = Journal(events, self.record.absolute)
+        self.journal = Journal(self.events, self.record.absolute)
         sightings, held.sightings.offset = ledger.write_log.read(held.sightings.offset)
         held.sightings.add(sightings)
         places = order.places(self.journal, held.sightings.written, [*map(self.absolute, held.roots)])

@@ -237,3 +237,20 @@ def test_the_directories_outside_of_the_working_one(monkeypatch):
     written = ("/m/best.pt", f"{Path.home()}/x", "/m/.cache/x", "/dev/shm/x", "/gone/x")
     events += [Wrote(path, "text", 1) for path in written]
     assert OutputOrder("s3://bucket/run", "/w").places(Journal(events)).keys() == {"/w", "/s/runs/a", "/m"}
+
+
+def test_the_journal_of_a_stored_database_is_not_named(machine):
+    job = machine("a")
+    job.write("rows.db")
+    job.drop("rows.db-journal")
+    job.drop("other.db-journal")
+    (note,) = job.checkpoint(1)
+    assert ": other.db-journal. --include-output" in note
+
+
+def test_a_database_travels_if_only_its_write_ahead_log_changes(machine):
+    job = machine("a")
+    job.drop("rows.db")
+    job.begin_training()
+    job.write("rows.db-wal")
+    assert (job.checkpoint(1), stored(job)) == ([], ["rows.db", "rows.db-wal"])

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import io
 import os
 import tempfile
 from collections.abc import Callable, Iterator
@@ -19,6 +20,7 @@ from seamark._base.patching import unpatched
 COMPANIONS = ("-journal", "-wal", "-shm")
 """The suffixes of the files that SQLite keeps beside a database."""
 STATEMENTS = ("execute", "executemany", "executescript")
+HEADER = b"SQLite format 3\0"
 
 
 @contextlib.contextmanager
@@ -55,6 +57,14 @@ def recover(path: str) -> None:
     if any(os.path.exists(path + suffix) for suffix in COMPANIONS):
         with _connected(path):
             pass
+
+
+def is_part_of_database(path: str) -> bool:
+    """Whether a file is a database or one of its `COMPANIONS`. It releases this process's locks of that database."""
+    name = next((path.removesuffix(suffix) for suffix in COMPANIONS if path.endswith(suffix)), path)
+    with contextlib.suppress(OSError), io.FileIO(name) as file:
+        return file.read(len(HEADER)) == HEADER
+    return False
 
 
 def watched_connection(path: str, versions: LastVersions) -> type:
