@@ -199,10 +199,14 @@ class Journal:
             taken: the paths that this process has made again.
         """
 
-        def distance(path: str) -> tuple[bool, bool]:
+        def attempt_of(path: str) -> tuple[str, str]:
+            return self.first[path].job, self.first[path].restarts
+
+        def distance(path: str) -> tuple[bool, bool, bool]:
             # A spawned process may write its log before it knows its rank, but the log's name has that.
             each = self.first[path]
-            return STAMP.sub("", each.path) != STAMP.sub("", new.path), each.rank != new.rank
+            has_other_name = STAMP.sub("", each.path) != STAMP.sub("", new.path)
+            return has_other_name, each.rank != new.rank, attempt_of(path) not in used
 
         alike = [
             path
@@ -210,16 +214,19 @@ class Journal:
             if each.is_new and (each.kind, each.stage, each.pattern) == (new.kind, new.stage, new.pattern)
             if (each.has_time and new.has_time) or each.rank == new.rank
         ]
+        # An attempt that has failed in its setup code may have left names that no later one has used.
+        used = {attempt_of(path) for path in alike if self.is_changed_after(path, new.stage)}
         allowed = (path for path in alike if path not in taken and self._is_for_rank(path, new, alike))
         path = min(allowed, key=distance, default="")
         if not path or self._is_shared_day(path):
             return ""
-        if new.has_time:
+        if new.has_time or (new.has_pid and self.first[path].has_pid):
             return path
         # Several names that differ in a number are those of classes, shards or folds.
         is_folder_of_notes = new.kind == "directory" and self.has_updated and self.is_note(path)
         is_output = self.is_changed_after(path, new.stage) or is_folder_of_notes
-        return path if len(alike) == 1 and new.stage == 0 and is_output else ""
+        is_single = sum(not used or attempt_of(each) in used for each in alike) == 1
+        return path if is_single and new.stage == 0 and is_output else ""
 
     def _is_for_rank(self, path: str, new: Wrote, alike: list[str]) -> bool:
         """Whether the rank of ``new`` has written ``path``, one of the ``alike`` paths, or shares it as a folder."""

@@ -530,5 +530,6 @@ class Outputs:
         if self.position.phase not in IN_LOOP:
             event.pattern = names.pattern_of(event.path, socket.gethostname())
             event.has_time = names.has_time(os.path.basename(path), self.started_at - CLOCK_SLACK, time.time())
+            event.has_pid = str(os.getpid()) in re.findall(r"\d+", os.path.basename(path))
             event.has_optimizer = self.position.has_optimizer
         return event

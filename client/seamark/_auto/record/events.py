@@ -86,6 +86,7 @@ class Wrote(Event):
         stage: the part of the script that wrote the path, as in ``ScriptPosition``.
         is_new: whether the path did not exist.
         pattern, has_time: the results of ``names.pattern_of`` and ``names.has_time``.
+        has_pid: whether the name has the ID of the process.
         is_renamed: whether the script has renamed another file to the path.
         has_optimizer: whether code outside of a training loop wrote it when the script had an optimizer.
     """
@@ -98,6 +99,7 @@ class Wrote(Event):
     has_time: bool = False
     is_renamed: bool = False
     has_optimizer: bool = False
+    has_pid: bool = False
 
     @property
     def is_of_loop(self) -> bool:
