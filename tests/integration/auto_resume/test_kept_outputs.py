@@ -298,6 +298,139 @@ def test_a_reopened_file_of_two_loops_has_each_step_once(trial, tmp_path, script
     assert not list(out.glob("a.*"))
 
 
+TWO_LOOPS = """\
+import gzip, json, os, sqlite3, torch, zipfile
+from pathlib import Path
+from parts import build, update
+{set_up}
+def add(n):
+    {add}
+for fold in range(2):
+    model, optimizer = build()
+    for step in range(4):
+        add(4 * fold + step)
+        update(optimizer, model(torch.randn(4, 4)).square().mean())
+"""
+IN_PLACE = {kind: ("", *each) for kind, each in REOPENED.items()} | {
+    "database": (
+        "db = sqlite3.connect('a', isolation_level=None); db.execute('create table if not exists t (n)')",
+        "db.execute('insert into t values (?)', (n,))",
+        rows,
+    )
+}
+
+
+@pytest.mark.parametrize("kills", [(13,), (13, 5), (13, 11)], ids=str)
+@pytest.mark.parametrize("kind", IN_PLACE)
+def test_a_file_has_each_step_once_if_a_stream_has_an_earlier_loop_replayed(trial, tmp_path, script, kind, kills):
+    set_up, add, numbers_in = IN_PLACE[kind]
+    set_up += "\nlog = gzip.open('b.gz', 'wt')"
+    script.write_text(TWO_LOOPS.format(set_up=set_up, add=f"print(n, file=log)\n    {add}") + "log.close()")
+    out = tmp_path / "run"
+    assert [trial(out, script, kill_at=moment) for moment in (*kills, 0)] == [KILLED] * len(kills) + [0], read(out)
+    assert list(map(int, numbers_in(out / "a"))) == lines_of(out / "b.gz") == list(range(8)), read(out)
+    assert not list(out.glob("a.*"))
+
+
+@pytest.mark.parametrize("kill_at", [13, 15])
+def test_a_large_file_of_two_loops_has_each_step_once(trial, tmp_path, script, kill_at):
+    add = "with gzip.open('a', 'at', 0) as file: print(n, ' ' * (2 << 20), file=file)"
+    script.write_text(TWO_LOOPS.format(set_up="", add=add))
+    assert trial(out := tmp_path / "run", script, kill_at=kill_at) == KILLED
+    # A fall may need a restart.
+    assert 0 in (trial(out, script) for _ in range(3)), read(out)
+    assert lines_of(out / "a") == list(range(8)), read(out)
+
+
+NATIVE = {
+    "h5py": ("with h5py.File('a', 'w') as file: file['n'] = range(n + 1)", lambda h5py, path: h5py.File(path)["n"]),
+    "pyarrow.parquet": (
+        "pyarrow.parquet.write_table(pyarrow.table({'n': range(n + 1)}), 'a')",
+        lambda parquet, path: parquet.read_table(path),
+    ),
+}
+
+
+@pytest.mark.parametrize("last", [4, 7])
+@pytest.mark.parametrize("library", NATIVE)
+def test_an_earlier_loop_leaves_what_compiled_code_has_written_in_a_later_one(trial, tmp_path, script, library, last):
+    module = pytest.importorskip(library)
+    add, rows_in = NATIVE[library]
+    script.write_text(TWO_LOOPS.format(set_up=f"import {library}", add=f"if n > {last}: return\n    {add}"))
+    killed_once(trial, out := tmp_path / "run", script, kill_at=15)
+    assert len(rows_in(module, out / "a")) == last + 1, read(out)
+    assert not [*out.glob("a.*"), *out.glob(".*")]
+
+
+@pytest.mark.parametrize("clears", [False, True], ids=["kept", "removed by a shell"])
+@pytest.mark.parametrize("name", ["os.getpid()", "time.time_ns()"])
+def test_a_log_has_one_name_after_an_attempt_that_has_failed_in_its_setup(trial, tmp_path, script, name, clears):
+    set_up = f"log = open(f'scores-{{{name}}}.csv', 'w'); assert 'FAULT' not in os.environ"
+    write(script, set_up, step=f"{NUMBERS}; {MOMENT}")
+    out = tmp_path / "run"
+    assert trial(out, script, variables={"FAULT": "1"}) == 1
+    (unused,) = out.glob("scores-*")
+    if clears:
+        unused.unlink()
+    killed_once(trial, out, script)
+    assert [path.read_text().split() for path in out.glob("scores-*")] == [list(map(str, range(12)))], read(out)
+
+
+TRAINER = """\
+import gzip, os, torch
+from transformers import Trainer, TrainerCallback, TrainingArguments
+from transformers.trainer_utils import get_last_checkpoint
+
+class Net(torch.nn.Linear):
+    def forward(self, rows):
+        return {"loss": super().forward(rows).square().mean()}
+
+class Logging(TrainerCallback):
+    def on_step_end(self, args, state, control, **_):
+        add(state.global_step)
+
+def train(out, steps):
+    os.makedirs(out, exist_ok=True)
+    arguments = TrainingArguments(out, use_cpu=True, max_steps=steps, save_steps=4, report_to="none", disable_tqdm=True)
+    trainer = Trainer(Net(4, 1), arguments, train_dataset=[{"rows": torch.ones(4)}] * 128, callbacks=[Logging()])
+    trainer.train(resume_from_checkpoint=get_last_checkpoint(out))
+"""
+WITH_STREAM = """
+def add(n):
+    print(n, file=log)
+    torch.save(n, "out/latest.pt")
+
+with gzip.open("a.gz", "wt") as log:
+    train("out", 12)
+"""
+WITH_LARGE_FILE = """
+def add(n):
+    with gzip.open("a.gz", "at", 0) as file:
+        print(n, " " * (2 << 20), file=file)
+
+train("first", 3)
+train("second", 4)
+"""
+
+
+@pytest.mark.timeout(600)
+def test_a_large_file_of_two_trainers_has_each_step_once(trial, tmp_path, script):
+    script.write_text(TRAINER + WITH_LARGE_FILE)
+    killed_once(trial, out := tmp_path / "run", script, kill_at=13)
+    assert lines_of(out / "a.gz") == [1, 2, 3, 1, 2, 3, 4], read(out)
+
+
+@pytest.mark.timeout(600)
+def test_a_save_that_is_newer_than_the_state_does_not_cost_a_trainer_its_stream(trial, tmp_path, script):
+    script.write_text(TRAINER + WITH_STREAM)
+    out = tmp_path / "run"
+    assert [trial(out, script, kill_at=13), trial(out, script, ends_job=True)] == [KILLED, 0], read(out)
+    # A job that is killed outright has saved such files after its last checkpoint.
+    (out / "out/latest.pt").touch()
+    assert trial(out, script) == 0, read(out)
+    assert lines_of(out / "a.gz") == list(range(1, 13)), read(out)
+
+
 def test_a_history_that_is_first_reopened_after_the_snapshot_needs_no_fall(trial, tmp_path, script):
     write_reopened(script, "json")
     killed_once(trial, out := tmp_path / "run", script, kill_at=12, rare=True)

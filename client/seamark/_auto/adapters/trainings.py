@@ -32,6 +32,7 @@ from seamark._base import urls
 from seamark._base.aborts import OtherExperiment
 from seamark._base.environment import CHECKPOINT_DIR, RESUME_FROM
 from seamark._base.job_settings import ACCEPT_DIFFERENCE
+from seamark._base.ladder import Obstacle
 from seamark._base.shortening import run_with
 from seamark._base.shown_paths import shown_path
 from seamark._engine.pacing import Failures
@@ -221,13 +222,13 @@ class RecordedTraining(TrainerRecord):
         """Names the files and variables that the user has changed since an earlier job saved its state."""
         return edits_since(self._script, self._event.number, saved_at)
 
-    def lost_streams(self, saved: Metadata, *, has_ended: bool) -> list[str]:
-        """Names the files that were open at the state ``saved``, and whose loss no verdict on this loop would show."""
+    def lost_files(self, saved: Metadata, *, has_ended: bool) -> list[Obstacle]:
+        """Returns the files that can't go on from the state ``saved``, although no verdict would show that."""
         script = self._script
         is_of_parent = script.parent is not None and saved.get("taken_at", 0.0) < script.parent.at
         if is_of_parent or script.outputs.script_resumes_itself or (self.is_last_saved and not has_ended):
             return []
-        return script.outputs.writers.streams.unfinished(map(self._record.absolute, saved.get("streams", ())))
+        return script.outputs.writers.obstacles_to(saved)
 
     @property
     def attempt_files(self) -> ProvisionalFiles:

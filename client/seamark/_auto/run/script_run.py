@@ -17,6 +17,7 @@ from seamark._auto.files.edits import NAMED, Edits
 from seamark._auto.files.inheritance import inherit
 from seamark._auto.files.journal import Journal, ancestors
 from seamark._auto.files.outputs import Outputs
+from seamark._auto.files.writers.writings import has_unfinished_files
 from seamark._auto.phases import IN_LOOP, REPLAY, RERUN, RunEvent, RunPhase, ScriptPosition, stage_of_loop
 from seamark._auto.record import directory, finished, names
 from seamark._auto.record.directory import BEGUN_ANEW
@@ -405,6 +406,7 @@ class ScriptRun:
                 self.saved.pop()
             self.has_state = saved_at > 0
             prefers_newer = self.saved[-1].prefers_newer and RESUME_STEP not in os.environ
+            prefers_newer = prefers_newer and not has_unfinished_files(earlier)
             # A finished training that is too short for a checkpoint begins again, and so takes its lines back.
             may_resume = prefers_newer or not (self.has_state or finished.has_ended(earlier))
             resumes_itself = may_resume and not self._has_lost_files and self._script_saved_at(earlier) > saved_at

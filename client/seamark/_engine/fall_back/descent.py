@@ -94,8 +94,8 @@ class ScriptSide:
         """Names the files and variables that the user has changed since an earlier job saved its state."""
         return []
 
-    def lost_streams(self, saved: Metadata, *, has_ended: bool) -> list[str]:
-        """Names the files that were open at the state ``saved``, and whose loss no verdict on this loop would show."""
+    def lost_files(self, saved: Metadata, *, has_ended: bool) -> list[Obstacle]:
+        """Returns the files that can't go on from the state ``saved``, although no verdict would show that."""
         return []
 
     @property
@@ -118,7 +118,7 @@ class _Knowledge(NamedTuple):
     own_checkpoint: str
     has_loaded_later_files: bool
     edits: list[str]
-    lost_streams: list[str]
+    lost_files: list[Obstacle]
     seconds: float
     begins_epoch: bool
     is_storage_away: bool
@@ -180,9 +180,8 @@ class Descent:
         has_other_size = saved.get("generators", (0, world_size()))[1] != world_size()
         self._has_ended = _has_ended(saved)
         self._has_state = newest is not None
-        streams = sorted({name for each in told for name in each.lost_streams})
-        self._streams = [Obstacle(f"the file {name}, which stays open", Rung.REPLAY, True) for name in streams]
-        is_done = self._has_ended and not streams
+        self._lost_files = sorted({obstacle for each in told for obstacle in each.lost_files})
+        is_done = self._has_ended and not self._lost_files
         self._is_on = self._has_state and not (is_asked_for or has_other_size or is_done)
         self._step_of_files = self.newest_step if step_of_files is None else min(step_of_files, self.newest_step)
         self._has_files = self._step_of_files == self.newest_step
@@ -211,7 +210,7 @@ class Descent:
             own_checkpoint,
             script.has_loaded_later_files,
             edits,
-            script.lost_streams(saved, has_ended=_has_ended(saved)),
+            script.lost_files(saved, has_ended=_has_ended(saved)),
             seconds,
             begins_epoch,
             is_storage_away,
@@ -229,7 +228,7 @@ class Descent:
         is_at_origin = self._origin in (None, self._loaded_step)
         return Facts(
             failed=history.failed,
-            obstacles=[*history.obstacles, *self._streams],
+            obstacles=[*history.obstacles, *self._lost_files],
             has_anchor=self._anchor_step is not None or self._is_anchor_assumed,
             can_replay=is_at_origin and not self._has_loaded_later_files,
             seconds=self._seconds,

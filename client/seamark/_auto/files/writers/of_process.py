@@ -24,6 +24,7 @@ from seamark._auto.files.writers.writings import Writings
 from seamark._auto.phases import IN_LOOP, ScriptPosition
 from seamark._auto.record.events import Event, Kind, RunRecord, Wrote, only
 from seamark._auto.record.pieces import Piece
+from seamark._base.ladder import Obstacle, Rung
 
 if TYPE_CHECKING:
     from seamark._state.schema import Metadata
@@ -163,6 +164,12 @@ class Writers:
             found["growing_files"] = {portable(path): size for path, size in growing.items()}
         self.streams.forget_closed(held)
         return found
+
+    def obstacles_to(self, saved: Metadata) -> list[Obstacle]:
+        """Returns the files that a script can't continue from the snapshot ``saved``."""
+        streams = self.streams.unfinished(map(self._record.absolute, saved.get("streams", ())))
+        found = [Obstacle(f"the file {name}, which stays open", Rung.REPLAY, is_certain=True) for name in streams]
+        return found + self.updates.obstacles_to(self._contents_in(saved), saved.get("taken_at", 0.0))
 
     def after_earlier_loop(self, saved: Metadata) -> None:
         """Gives the code after a finished training loop the files that this loop has written."""

@@ -18,7 +18,7 @@ from pathlib import Path
 
 from seamark._auto.files.aside import Aside
 from seamark._auto.files.writers.open_files import mapped_for_writing, open_for_writing
-from seamark._auto.files.writers.writings import Writings
+from seamark._auto.files.writers.writings import Writings, may_be_diagnostics
 from seamark._auto.record import names
 from seamark._auto.record.pieces import Piece
 from seamark._base.shown_paths import shown_path
@@ -154,7 +154,7 @@ class Streams:
 
     def _is_worth_replay(self, path: str) -> bool:
         """Whether a stream is more than the diagnostics of a compiled library, such as NCCL."""
-        return path in self._seen or ".log" not in os.path.basename(path)
+        return path in self._seen or not may_be_diagnostics(path)
 
     def _is_written(self, path: str, trains_since: float, *, is_own: bool) -> bool:
         """Whether training writes an open file. Many libraries open a dataset for writing, and never change it."""

@@ -173,13 +173,21 @@ class FileUpdates:
             self._put_away(path, self._writings.earlier[path].rank)
             self._own.add(path)
 
+    def obstacles_to(self, saved: Mapping[str, bytes | None], snapshot_at: float) -> list[Obstacle]:
+        """Returns the run's own files that ``saved``, a result of `at_snapshot`, lacks, and that have changed since."""
+        lacking = (path for path, content in saved.items() if content is None and self._is_own(path))
+        return [_obstacle_of(path) for path in lacking if self._changed_at.get(path, 0.0) > snapshot_at]
+
     def after_earlier_loop(
         self, saved: Mapping[str, bytes | None], snapshot_at: float, held: Collection[str], stage: int
     ) -> None:
         """Gives the files their content at the last state of a finished loop, from which that loop goes on.
 
-        Their latest versions wait for the resume. ``saved`` is a result of `at_snapshot`.
+        Their latest versions wait for the resume. ``saved`` is a result of `at_snapshot`. Without a time of a snapshot,
+        the loop begins again, and the files are right as the code before it has left them.
         """
+        if not snapshot_at:
+            return
         saved = self._with_first_versions(saved, snapshot_at)
         earlier = self._writings.of_rank()
         waiting = self._aside.waiting(earlier)
@@ -291,9 +299,7 @@ class FileUpdates:
         """Notes a file that snapshots lack. The repeated steps often write the same bytes to a mapping again."""
         if not self._has_obstacle:
             self._has_obstacle = True
-            limits = f"up to {MOST_BYTES >> 20} MB without an open transaction"
-            cause = f"{shown_path(path)}, which training changes in place (they hold {limits})"
-            note_obstacle(Obstacle(cause, Rung.REPLAY, is_certain=False))
+            note_obstacle(_obstacle_of(path))
 
     def _put_away(self, path: str, rank: int) -> None:
         if self._writings.earlier[path].is_database:
@@ -344,6 +350,12 @@ class FileUpdates:
             if os.path.isfile(path):
                 return Path(path).read_bytes()
         return None
+
+
+def _obstacle_of(path: str) -> Obstacle:
+    limits = f"up to {MOST_BYTES >> 20} MB without an open transaction"
+    cause = f"{shown_path(path)}, which training changes in place (they hold {limits})"
+    return Obstacle(cause, Rung.REPLAY, is_certain=False)
 
 
 def _version(path: str) -> tuple[int, float]:

@@ -14,6 +14,17 @@ from seamark._auto.record.stored_records import has_peers
 from seamark._worker.host import launched
 
 
+def has_unfinished_files(events: list[Event]) -> bool:
+    """Whether the script keeps a file open, or changes one in place, which its own resume would not continue."""
+    latest = {(each.writer, each.path): each for each in only(Writing, events)}
+    return any(not each.is_over and not may_be_diagnostics(each.path) for each in latest.values())
+
+
+def may_be_diagnostics(path: str) -> bool:
+    """Whether a name is like that of a compiled library's log, such as NCCL's."""
+    return ".log" in os.path.basename(path)
+
+
 class Writings:
     """The files that one kind of writer has.
 
