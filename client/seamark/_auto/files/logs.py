@@ -18,6 +18,7 @@ import zlib
 from collections.abc import Buffer, Callable, Collection, Mapping
 from typing import Any, Literal
 
+from seamark._auto.files import log_copies
 from seamark._auto.files.appends import Appends
 from seamark._auto.files.aside import BLOCK, EVENTS, Aside, fill_from
 from seamark._auto.files.children import ForkedLogs, LentLogs
@@ -282,7 +283,18 @@ class Logs:
         if is_lacking and self._cutter.lacks_lines(path, point, self._old_size(path)):
             return False
         self._cut_back(path, point, is_same=is_same)
+        if point.size and not is_same:
+            self._undo_rotations(path, point.size)
         return True
+
+    def _undo_rotations(self, path: str, size: int) -> None:
+        """Gives a log that the cut has emptied its ``size`` bytes again, if later steps have made a copy of them."""
+        copies = log_copies.copies_of(path)
+        if not copies or (os.path.exists(path) and os.path.getsize(path)) or self._cutter.is_shared(path):
+            return
+        newest = copies[min(copies)]
+        if os.path.getsize(newest) == size and _end_of(newest, size) == self._ends.get(path):
+            log_copies.rotate_back(path, copies)
 
     def _resume_other_file(self, path: str, point: LogPoint) -> None:
         """Takes the repeated setup's lines out of a file that is no log so far, and remembers a possible marker."""

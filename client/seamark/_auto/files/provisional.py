@@ -16,6 +16,7 @@ import socket
 from collections.abc import Callable, Iterable
 from pathlib import Path
 
+from seamark._auto.files.log_copies import log_of
 from seamark._auto.record.events import RunRecord
 from seamark._auto.record.names import DIRECTORY, checksum
 from seamark._base import files
@@ -26,7 +27,8 @@ JOURNAL = "journal"
 class ProvisionalFiles:
     """The versions that the script's files had before the repeated steps changed them.
 
-    Logs are left alone, because each resume cuts them. If the disk has no room for a version, the file stays changed.
+    Logs and their rotated copies are left alone, because each resume cuts them. If the disk has no room for a version,
+    the file stays changed.
 
     Args:
         is_log: whether a path is a log.
@@ -62,7 +64,7 @@ class ProvisionalFiles:
 
     def before_write(self, path: str) -> None:
         """Notes that the script is about to create ``path``, or to write it in place."""
-        if self._folder is None or path in self._known:
+        if self._folder is None or path in self._known or self._is_log(log_of(path)):
             return
         if os.path.lexists(path):
             self._keep(path, may_link=False)
@@ -71,7 +73,7 @@ class ProvisionalFiles:
 
     def before_leaving(self, path: str) -> None:
         """Notes that the script is about to remove, rename or replace ``path``, which may be a directory."""
-        if self._folder is None:
+        if self._folder is None or self._is_log(log_of(path)):
             return
         self._keep(path, may_link=True)
         for directory, _, names in () if os.path.islink(path) else os.walk(path):
