@@ -223,6 +223,13 @@ def test_a_log_is_rotated_at_the_same_lines_after_a_rollback(trial, tmp_path, sc
     assert copies_in(out) == {"a.log": [9, 10, 11], "a.log.1": [6, 7, 8], "a.log.2": [3, 4, 5], "a.log.3": [0, 1, 2]}
 
 
+def test_a_log_gets_back_the_part_that_later_rotations_have_deleted(trial, tmp_path, script):
+    write(script, ROTATING.replace("backupCount=3", "backupCount=1"), step="log.error('%099d', 4 * epoch + step)")
+    killed_once(trial, out := tmp_path / "run", script, kill_at=23, rare=True)
+    assert read(out, "moments").count("u") > 12 + 6, "the rollback is shorter than two parts"
+    assert copies_in(out) == {"a.log": [9, 10, 11], "a.log.1": [6, 7, 8]}, read(out)
+
+
 def test_a_rotated_log_keeps_its_lines_if_a_resume_is_refused_for_an_edit(trial, tmp_path, script):
     write(script, ROTATING, step=f"log.error('%099d', 4 * epoch + step); {MOMENT}")
     out = tmp_path / "run"

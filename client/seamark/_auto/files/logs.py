@@ -18,12 +18,12 @@ import zlib
 from collections.abc import Buffer, Callable, Collection, Mapping
 from typing import Any, Literal
 
-from seamark._auto.files import log_copies
 from seamark._auto.files.appends import Appends
 from seamark._auto.files.aside import BLOCK, EVENTS, Aside, fill_from
 from seamark._auto.files.children import ForkedLogs, LentLogs
 from seamark._auto.files.cutter import LogCutter
 from seamark._auto.files.journal import Journal
+from seamark._auto.files.log_copies import LogCopies, log_of
 from seamark._auto.files.parent_files import ParentFiles
 from seamark._auto.files.ranges import NUMBERS, START, LogPoint, shape_of
 from seamark._auto.phases import IN_LOOP, REPLAY, ScriptPosition
@@ -63,6 +63,7 @@ class Logs:
         self._record, self._journal, self._note_write = record, journal, note_write
         self._appends = Appends(record)
         self._cutter = LogCutter(record, self._appends, aside, self._is_made_by_run)
+        self._copies = LogCopies(record)
         self._forked = ForkedLogs()
         self._lent = LentLogs(self._appends, self._note_lent)
         self._followed: weakref.WeakSet[Any] = weakref.WeakSet()
@@ -133,6 +134,17 @@ class Logs:
             self._changed.add(path)
             self._mark_unrecorded(path)
 
+    def before_rename(self, source: str, target: str) -> None:
+        """Notes that the script renames a file, which may be the rotation of a log."""
+        if source in self._sizes and log_of(target) == source:
+            self._copies.before_rotation(source)
+
+    def finish(self) -> None:
+        """Completes the logs of a run that has finished."""
+        self.flush()
+        self.accept_first_lines()
+        self._copies.drop_links(self._appended | self._truncated)
+
     def add_event_file(self, path: str, writer: Any) -> None:
         """Starts tracking a new TensorBoard event file, which no other process writes to."""
         self._open[path] = writer
@@ -152,6 +164,7 @@ class Logs:
 
     def sizes(self) -> dict[str, int]:
         """Flushes the logs, and returns their sizes by path for ``Metadata.logs``."""
+        self._copies.at_snapshot()
         are_open = self._open_paths()
         if self._position.phase not in REPLAY:
             self._contended.clear()
@@ -289,12 +302,9 @@ class Logs:
 
     def _undo_rotations(self, path: str, size: int) -> None:
         """Gives a log that the cut has emptied its ``size`` bytes again, if later steps have made a copy of them."""
-        copies = log_copies.copies_of(path)
-        if not copies or (os.path.exists(path) and os.path.getsize(path)) or self._cutter.is_shared(path):
-            return
-        newest = copies[min(copies)]
-        if os.path.getsize(newest) == size and _end_of(newest, size) == self._ends.get(path):
-            log_copies.rotate_back(path, copies)
+        is_empty = not os.path.exists(path) or not os.path.getsize(path)
+        if is_empty and path in self._ends and not self._cutter.is_shared(path):
+            self._copies.rotate_back(path, size, lambda part: _end_of(part, size) == self._ends[path])
 
     def _resume_other_file(self, path: str, point: LogPoint) -> None:
         """Takes the repeated setup's lines out of a file that is no log so far, and remembers a possible marker."""

@@ -205,8 +205,7 @@ class Outputs:
 
     def finish(self, *, is_last_rank: bool) -> None:
         """Settles the files of a finished run. Each rank calls it, and the last one once more."""
-        self.logs.flush()
-        self.logs.accept_first_lines()
+        self.logs.finish()
         self.writers.streams.note_closed()
         self.writers.finish()
         self.aside.settle(is_end=True, of_all_ranks=is_last_rank)
@@ -496,6 +495,7 @@ class Outputs:
 
     def before_rename(self, source: str, target: str) -> None:
         """Notes that the script renames ``source``, and warns if that shifts the copies of a rotated log once more."""
+        self.logs.before_rename(source, target)
         for path in (source, target):
             self.before_leaving(path)
         is_repeated = self.position.phase is RunPhase.REPEATED_STEPS and source in self._existing
