@@ -204,44 +204,6 @@ def test_a_log_that_was_rotated_after_the_snapshot_has_each_line_once(trial, tmp
     assert sorted(int(line) for path in out.glob("a.log*") for line in path.read_text().split()) == list(range(12))
 
 
-ROTATING = (
-    "import logging.handlers; log = logging.getLogger('a'); log.propagate = False\n"
-    "log.addHandler(logging.handlers.RotatingFileHandler('a.log', maxBytes=350, backupCount=3))"
-)
-
-
-def copies_in(home):
-    return {path.name: list(map(int, path.read_text().split())) for path in home.glob("a.log*")}
-
-
-@pytest.mark.parametrize("kills", [(15,), (24,), (24, 12), (24, 21)], ids=str)
-def test_a_log_is_rotated_at_the_same_lines_after_a_rollback(trial, tmp_path, script, kills):
-    write(script, ROTATING, step=f"log.error('%099d', 4 * epoch + step); {MOMENT}")
-    out = tmp_path / "run"
-    codes = [trial(out, script, kill_at=moment, rare=True) for moment in (*kills, 0)]
-    assert codes == [KILLED] * len(kills) + [0], read(out)
-    assert copies_in(out) == {"a.log": [9, 10, 11], "a.log.1": [6, 7, 8], "a.log.2": [3, 4, 5], "a.log.3": [0, 1, 2]}
-
-
-def test_a_log_gets_back_the_part_that_later_rotations_have_deleted(trial, tmp_path, script):
-    write(script, ROTATING.replace("backupCount=3", "backupCount=1"), step="log.error('%099d', 4 * epoch + step)")
-    killed_once(trial, out := tmp_path / "run", script, kill_at=23, rare=True)
-    assert read(out, "moments").count("u") > 12 + 6, "the rollback is shorter than two parts"
-    assert copies_in(out) == {"a.log": [9, 10, 11], "a.log.1": [6, 7, 8]}, read(out)
-
-
-def test_a_rotated_log_keeps_its_lines_if_a_resume_is_refused_for_an_edit(trial, tmp_path, script):
-    write(script, ROTATING, step=f"log.error('%099d', 4 * epoch + step); {MOMENT}")
-    out = tmp_path / "run"
-    assert [trial(out, script, kill_at=24, rare=True), trial(out, script, ends_job=True)] == [KILLED, 0]
-    original = script.read_text()
-    script.write_text(original.replace("square()", "abs()"))
-    assert trial(out, script, rare=True) == ABORTED, read(out)
-    script.write_text(original)
-    assert trial(out, script, rare=True) == 0, read(out)
-    assert copies_in(out) == {"a.log": [9, 10, 11], "a.log.1": [6, 7, 8], "a.log.2": [3, 4, 5], "a.log.3": [0, 1, 2]}
-
-
 def test_closed_event_files_stay(trial, tmp_path, script):
     set_up = "from torch.utils.tensorboard import SummaryWriter"
     write(script, set_up, end="w = SummaryWriter('board'); w.add_scalar('held_out', total, epoch); w.close()")

@@ -15,7 +15,7 @@ logs          follows the files that grow, and takes them back to the restored s
 appends       records the ranges of bytes that the run appends
 cutter        takes a rank's ranges out of a log
 ranges        the pure rule that finds them in a file
-log_copies    takes back the rotations of a log
+log_copies    finds the rotated copies of a log, and takes rotations back
 logger_steps  counts the points of a logger that numbers them itself
 writers       continues, keeps or names the other files that are being written
 versions      detects other writers, and preserves the files that repeated code reads

@@ -3,17 +3,15 @@
 from __future__ import annotations
 
 import contextlib
-import glob
 import io
 import math
 import mmap
 import os
-import re
 from collections.abc import Callable, Iterator
 
 from seamark._auto.files.appends import Appends
 from seamark._auto.files.aside import BLOCK, Aside
-from seamark._auto.files.journal import CLOCK_SLACK
+from seamark._auto.files.log_copies import LogCopies
 from seamark._auto.files.ranges import (
     START,
     AppendedRange,
@@ -31,9 +29,6 @@ from seamark._auto.record.finished import ENDED_RUN
 from seamark._base.shown_paths import shown_path
 from seamark._worker.connection.notices import some, tell_user
 
-ROTATED = re.compile(r"\.\d[-_\d]*")
-"""The ending that rotation gives to a log's copy."""
-
 type Choice = Callable[[AppendedRange], bool]
 
 
@@ -44,9 +39,16 @@ class LogCutter:
 
     Args:
         is_new: whether the run has created a file.
+
+    Attributes:
+        cut_copies: the rotated copies out of which lines were taken. The caller clears it.
     """
 
-    def __init__(self, record: RunRecord, appends: Appends, aside: Aside, is_new: Callable[[str], bool]) -> None:
+    def __init__(
+        self, record: RunRecord, appends: Appends, aside: Aside, copies: LogCopies, is_new: Callable[[str], bool]
+    ) -> None:
+        self.cut_copies: set[str] = set()
+        self._copies = copies
         self._is_new = is_new
         self._record = record
         self._appends = appends
@@ -119,7 +121,7 @@ class LogCutter:
             ranges = self._own(path)
             # The script itself has emptied or rotated the file since.
             is_begun_anew = any(not each.start and each.at > point.at and not self._is_present(each) for each in ranges)
-            if is_begun_anew or _copies(path, point):
+            if is_begun_anew or self._copies.to_cut(path, point.at):
                 return False
             if any(self._record.absolute(each.path) == path for each in self._aside.taken_since(point.at)):
                 return True
@@ -211,7 +213,8 @@ class LogCutter:
         with self._appends.locked():
             everyone = self._appends.of(path)
             ranges = list(filter(chooses, self._own(path)))
-            in_copies = [each for copy in _copies(path, point) for each in self._cut_copy(copy, ranges, point).changed]
+            copies = self._copies.to_cut(path, point.at)
+            in_copies = [each for copy in copies for each in self._cut_copy(copy, ranges, point).changed]
             with _content(path) as content:
                 # On a new machine, this attempt's first lines may be where the lost ones were, and equal them.
                 rest = (each.offset for each in everyone if spares_rest and each.size and not chooses(each))
@@ -226,6 +229,8 @@ class LogCutter:
     def _cut_copy(self, copy: str, ranges: list[AppendedRange], point: LogPoint) -> LogCut:
         with _content(copy) as content:
             cut = plan_cut(content, ranges, point, old_size=0)
+        if cut.spans:
+            self.cut_copies.add(copy)
         # The lines that replace these go to another file, where they can't be counted.
         if cut.spans and not self._aside.cut_out(copy, cut.spans, repeated_from=0):
             os.unlink(copy)
@@ -254,12 +259,6 @@ def _world_size() -> int:
 
     given = os.environ.get("WORLD_SIZE", "")
     return max(world_size(), int(given) if given.isdecimal() else 1)
-
-
-def _copies(path: str, point: LogPoint) -> list[str]:
-    """Returns the rotated copies of a log that may have lines from after ``point``."""
-    copies = (each for each in glob.glob(f"{glob.escape(path)}.*") if ROTATED.fullmatch(each.removeprefix(path)))
-    return [each for each in copies if os.path.isfile(each) and os.stat(each).st_ctime > point.at - CLOCK_SLACK]
 
 
 @contextlib.contextmanager

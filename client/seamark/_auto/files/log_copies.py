@@ -1,79 +1,191 @@
-"""Takes back the rotations of a log whose older parts are ``NAME.1``, ``NAME.2`` and so on, the newest first."""
+"""Finds the copies that rotation has made of a log, and takes rotations back."""
 
 from __future__ import annotations
 
 import contextlib
 import glob
+import io
 import os
+import re
 import socket
-from collections.abc import Callable, Iterable
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import NamedTuple
 
-from seamark._auto.files.aside import fill_from
-from seamark._auto.record.events import RunRecord
+from seamark._auto.files.aside import BLOCK, Aside, fill
+from seamark._auto.files.journal import CLOCK_SLACK, Journal
+from seamark._auto.record.events import Note, RunRecord, only
 from seamark._auto.record.names import DIRECTORY, checksum
 
+COPY = re.compile(r"(.+)\.(\d[-_\d]*)(\.[a-z]+)??(\.(?:gz|bz2|xz|zst|zip))?")
+SHIFTS_COPIES = "shifts copies"
+"""The name of the `Note` with a log whose copies get the next number at each rotation."""
+MOST_DELETED, MOST_DELETED_BYTES = 64, 64 << 20
+"""The limits on the deleted copies that are kept of a log. The latest one is kept whatever its size."""
 
-def log_of(path: str) -> str:
-    """Returns the log of which ``path`` would be a numbered copy, or an empty string."""
-    log, _, number = path.rpartition(".")
-    return log if number.isdecimal() else ""
+
+class CopyName(NamedTuple):
+    """The parts of a path such as ``a.log.1``, ``a.1.log`` or ``a.log.2027-01-31.gz``."""
+
+    stem: str
+    tag: str
+    suffix: str
+    compression: str
+
+    @property
+    def log(self) -> str:
+        """The log of which the path would be a copy."""
+        return self.stem + self.suffix
+
+    @property
+    def path(self) -> str:
+        """The whole path."""
+        return f"{self.stem}.{self.tag}{self.suffix}{self.compression}"
+
+    @property
+    def number(self) -> int | None:
+        """The copy's number, or None if it has a date."""
+        return int(self.tag) if self.tag.isdecimal() and len(self.tag) < len("YYMMDD") else None
+
+
+def parsed(path: str) -> CopyName:
+    """Returns the parts of a path. They are empty if it can't be the copy of a log."""
+    found = COPY.fullmatch(path)
+    return CopyName(*found.groups("")) if found else CopyName("", "", "", "")
 
 
 class LogCopies:
     """The rotated parts of this process's logs.
 
-    The part that was open at the latest snapshot also gets a hard link, because further rotations may delete it.
+    A copy that rotation deletes gets a hard link, because it may be the part that was open at a snapshot.
     """
 
-    def __init__(self, record: RunRecord) -> None:
+    def __init__(self, record: RunRecord, journal: Journal, aside: Aside) -> None:
         self._record = record
-        self._rotated: set[str] = set()
-        """The logs that were rotated since the latest snapshot."""
+        self._journal = journal
+        self._aside = aside
+        self._noted: set[str] = set()
+        self._with_links: set[str] = set()
 
-    def at_snapshot(self) -> None:
-        """Notes that a resume needs the parts that are open now."""
-        self._rotated.clear()
+    def before_shift(self, log: str) -> None:
+        """Notes that the script gives a copy of ``log`` the next number."""
+        if log not in self._noted:
+            self._noted.add(log)
+            self._record.add(Note(SHIFTS_COPIES, self._record.portable(log)))
 
-    def before_rotation(self, log: str) -> None:
-        """Notes that the script is about to rename ``log`` to a numbered copy."""
-        if log not in self._rotated:
-            self._rotated.add(log)
-            self.drop_links([log])
+    def before_deletion(self, log: str, copy: str) -> None:
+        """Keeps a copy that the script is about to remove or replace, if it can be linked."""
+        for prefix in self._prefixes(log):
             with contextlib.suppress(OSError):
-                os.link(log, self._link_of(log))
+                os.link(copy, f"{prefix}{time.time_ns()}")
+                break
+        self._with_links.add(log)
+        total = 0
+        for count, link in enumerate(self._links(log)):
+            with contextlib.suppress(OSError):
+                total += os.path.getsize(link)
+                if count >= MOST_DELETED or (count and total > MOST_DELETED_BYTES):
+                    os.unlink(link)
 
-    def rotate_back(self, log: str, size: int, has_lines: Callable[[str], bool]) -> None:
-        """Gives an empty ``log``, which may be open, its ``size`` bytes again. Call it when its copies are cut.
+    def finish(self) -> None:
+        """Removes the links to deleted copies."""
+        rotated = {parsed(path).log for path, each in self._journal.first.items() if each.is_renamed}
+        for log in self._with_links | set(filter(self._journal.is_log, rotated)):
+            for link in self._links(log):
+                with contextlib.suppress(OSError):
+                    os.unlink(link)
+
+    def to_cut(self, log: str, moment: float) -> list[str]:
+        """Returns the uncompressed copies, also deleted ones, that may have lines from after ``moment``."""
+        paths = [each.path for each in self._of(log) if not each.compression]
+        return [path for path in (*paths, *(self._links(log) if paths else ())) if _is_changed_after(path, moment)]
+
+    def has_compressed_lines(self, log: str, moment: float) -> bool:
+        """Whether rotation has compressed a part of a log after ``moment``."""
+        return any(each.compression and os.path.getmtime(each.path) > moment for each in self._of(log))
+
+    def remove_compressed(self, log: str) -> None:
+        """Moves aside the compressed copies that the run has made."""
+        for each in self._of(log):
+            if each.compression and self._journal.first[each.path].is_new:
+                self._aside.remove(each.path)
+
+    def rotate_back(self, log: str, is_wanted: Callable[[str], bool]) -> bool:
+        """Moves a copy back into ``log``, which may be open. Returns whether there was one. Call it after the cut.
 
         Args:
-            has_lines: whether a file begins with those bytes.
+            is_wanted: whether a file is the part that was open at the moment to which the log goes back.
         """
-        copies = _copies_of(log)
-        if not copies:
-            if has_lines(self._link_of(log)):
-                fill_from(log, self._link_of(log), size)
-            return
-        first, *others = copies
-        if os.path.getsize(copies[first]) == size and has_lines(copies[first]):
-            fill_from(log, copies[first])
-            os.unlink(copies[first])
-            for number in others:
-                os.rename(copies[number], f"{log}.{number - first}")
+        copies = self._numbered(log)
+        part = next(filter(is_wanted, (*copies, *self._links(log))), None)
+        if part is None:
+            return False
+        place = copies.index(part) if part in copies else len(copies)
+        # The cut has left only the lines of other writers in the later parts.
+        later = copies[:place][::-1] if self._is_shifted(log) else []
+        rest = b"".join(Path(each).read_bytes() for each in (*later, log) if os.path.exists(each))
+        self._aside.before_change(log)
+        with io.FileIO(part) as file:
+            fill(log, _followed_by(file, rest))
+        for each in (part, *later):
+            self._aside.before_change(each)
+            os.unlink(each)
+        self._renumber(copies[place + 1 :])
+        return True
 
-    def drop_links(self, logs: Iterable[str]) -> None:
-        """Removes the hard links of these logs."""
-        for log in logs:
-            with contextlib.suppress(OSError):
-                os.unlink(self._link_of(log))
+    def close_gaps(self, log: str, moment: float) -> None:
+        """Renumbers the copies that rotation has shifted after ``moment``, to make room for parts that are gone."""
+        copies = self._numbered(log)
+        if any(_is_changed_after(each, moment) for each in copies) and self._is_shifted(log):
+            self._renumber(copies)
 
-    def _link_of(self, log: str) -> str:
+    def _numbered(self, log: str) -> list[str]:
+        """Returns the uncompressed copies with numbers in their order, except those that the script has written."""
+        first = self._journal.first
+        copies = (each for each in self._of(log) if each.number is not None and not each.compression)
+        ordered = (each.path for each in sorted(copies, key=lambda each: each.number or 0))
+        return [path for path in ordered if path not in first or first[path].is_renamed]
+
+    def _renumber(self, copies: list[str]) -> None:
+        for number, copy in enumerate(copies, 1):
+            if not os.path.lexists(path := parsed(copy)._replace(tag=str(number)).path):
+                self._aside.before_change(copy)
+                os.rename(copy, path)
+
+    def _is_shifted(self, log: str) -> bool:
+        wanted = SHIFTS_COPIES, self._record.portable(log)
+        return any((note.name, note.value) == wanted for note in only(Note, self._record.read()))
+
+    def _of(self, log: str) -> list[CopyName]:
+        def is_copy(name: CopyName) -> bool:
+            first = self._journal.first.get(name.path)
+            if name.compression:
+                return first is not None
+            # A name such as a.1.log may also be that of another rank's log.
+            return not name.suffix or (first is not None and first.is_renamed)
+
+        found = map(parsed, glob.glob(f"{glob.escape(os.path.splitext(log)[0])}.*"))
+        return [each for each in found if each.log == log and is_copy(each) and os.path.isfile(each.path)]
+
+    def _links(self, log: str) -> list[str]:
+        """Returns the links to a log's deleted copies, the latest first."""
+        links = (link for prefix in self._prefixes(log) for link in glob.glob(f"{glob.escape(prefix)}*"))
+        return sorted(links, key=os.path.basename, reverse=True)
+
+    def _prefixes(self, log: str) -> list[str]:
         record = self._record
-        # A run in a bucket has no directory on this host.
-        folder = next(iter(record.local_places), record.absolute("."))
-        return f"{folder}/{DIRECTORY}.rotated-{checksum((socket.gethostname(), record.portable(log))):08x}"
+        owner = checksum((socket.gethostname(), record.portable(log)))
+        # A run in a bucket has no directory on this host, and a link needs the file system of its file.
+        folders = [*record.local_places[:1], record.absolute(".")]
+        return [f"{folder}/{DIRECTORY}.rotated-{owner:08x}-" for folder in folders]
 
 
-def _copies_of(log: str) -> dict[int, str]:
-    """Returns the numbered copies of a log by their numbers, in ascending order."""
-    found = (path for path in glob.glob(f"{glob.escape(log)}.*") if log_of(path) == log)
-    return dict(sorted((int(path.removeprefix(f"{log}.")), path) for path in found))
+def _is_changed_after(path: str, moment: float) -> bool:
+    return os.stat(path).st_ctime > moment - CLOCK_SLACK
+
+
+def _followed_by(file: io.FileIO, rest: bytes) -> Iterator[bytes]:
+    while block := file.read(BLOCK):
+        yield block
+    yield rest

@@ -19,11 +19,11 @@ from collections.abc import Buffer, Callable, Collection, Mapping
 from typing import Any, Literal
 
 from seamark._auto.files.appends import Appends
-from seamark._auto.files.aside import BLOCK, EVENTS, Aside, fill_from
+from seamark._auto.files.aside import BLOCK, EVENTS, Aside, fill, fill_from
 from seamark._auto.files.children import ForkedLogs, LentLogs
 from seamark._auto.files.cutter import LogCutter
-from seamark._auto.files.journal import Journal
-from seamark._auto.files.log_copies import LogCopies, log_of
+from seamark._auto.files.journal import CLOCK_SLACK, Journal
+from seamark._auto.files.log_copies import LogCopies, parsed
 from seamark._auto.files.parent_files import ParentFiles
 from seamark._auto.files.ranges import NUMBERS, START, LogPoint, shape_of
 from seamark._auto.phases import IN_LOOP, REPLAY, ScriptPosition
@@ -62,8 +62,8 @@ class Logs:
         """The sizes to which the parent's logs are cut if the script writes to them."""
         self._record, self._journal, self._note_write = record, journal, note_write
         self._appends = Appends(record)
-        self._cutter = LogCutter(record, self._appends, aside, self._is_made_by_run)
-        self._copies = LogCopies(record)
+        self._copies = LogCopies(record, journal, aside)
+        self._cutter = LogCutter(record, self._appends, aside, self._copies, self._is_made_by_run)
         self._forked = ForkedLogs()
         self._lent = LentLogs(self._appends, self._note_lent)
         self._followed: weakref.WeakSet[Any] = weakref.WeakSet()
@@ -136,14 +136,25 @@ class Logs:
 
     def before_rename(self, source: str, target: str) -> None:
         """Notes that the script renames a file, which may be the rotation of a log."""
-        if source in self._sizes and log_of(target) == source:
-            self._copies.before_rotation(source)
+        old, new = parsed(source), parsed(target)
+        if old.log == new.log and old.number is not None and new.number == old.number + 1 and self._is_log(old.log):
+            self._copies.before_shift(old.log)
+        self.before_deletion(target)
+
+    def before_deletion(self, path: str) -> None:
+        """Notes that the script removes or replaces a file, which may be the oldest copy of a log."""
+        name = parsed(path)
+        if name.number is not None and not name.compression and self._is_log(name.log) and os.path.isfile(path):
+            self._copies.before_deletion(name.log, path)
+
+    def _is_log(self, path: str) -> bool:
+        return path in self._marked or self._journal.is_log(path)
 
     def finish(self) -> None:
         """Completes the logs of a run that has finished."""
         self.flush()
-        self.accept_first_lines()
-        self._copies.drop_links(self._appended | self._truncated)
+        self._accept_first_lines()
+        self._copies.finish()
 
     def add_event_file(self, path: str, writer: Any) -> None:
         """Starts tracking a new TensorBoard event file, which no other process writes to."""
@@ -164,13 +175,12 @@ class Logs:
 
     def sizes(self) -> dict[str, int]:
         """Flushes the logs, and returns their sizes by path for ``Metadata.logs``."""
-        self._copies.at_snapshot()
         are_open = self._open_paths()
         if self._position.phase not in REPLAY:
             self._contended.clear()
         for path in are_open & (self._truncated | self._new | self._lent.paths):
             self._take_for_log(path)
-        self.accept_first_lines()
+        self._accept_first_lines()
         if self._position.phase in IN_LOOP:
             self._follow_forks()
         changed, self._changed = self._changed | are_open, set(are_open)
@@ -184,7 +194,7 @@ class Logs:
                     self._check_sole_writer(path, self._sizes[path])
         return {self._record.portable(path): size for path, size in self._sizes.items()}
 
-    def accept_first_lines(self) -> None:
+    def _accept_first_lines(self) -> None:
         """Makes logs of the files with a single line. No failure has followed it, so it is no marker."""
         while self._with_first_line:
             self._mark(self._with_first_line.pop(), "table")
@@ -275,6 +285,7 @@ class Logs:
 
     def _resume_log(self, path: str, point: LogPoint) -> bool:
         """Takes a log back to ``point``, and returns whether it has the lines from before."""
+        self._prepare_cut(path, point)
         size = os.path.getsize(path)
         is_same = point.size is not None and size >= point.size
         if is_same and path in self._ends:
@@ -296,15 +307,34 @@ class Logs:
         if is_lacking and self._cutter.lacks_lines(path, point, self._old_size(path)):
             return False
         self._cut_back(path, point, is_same=is_same)
-        if point.size and not is_same:
-            self._undo_rotations(path, point.size)
+        if not self._cutter.is_shared(path) and not self._undo_rotations(path, point, is_same=is_same):
+            note_lost(f"the earlier lines of {shown_path(path)}, which rotation has deleted or compressed")
         return True
 
-    def _undo_rotations(self, path: str, size: int) -> None:
-        """Gives a log that the cut has emptied its ``size`` bytes again, if later steps have made a copy of them."""
-        is_empty = not os.path.exists(path) or not os.path.getsize(path)
-        if is_empty and path in self._ends and not self._cutter.is_shared(path):
-            self._copies.rotate_back(path, size, lambda part: _end_of(part, size) == self._ends[path])
+    def _prepare_cut(self, path: str, point: LogPoint) -> None:
+        """Creates a log that is absent because the script has rotated it, so that its copies are cut."""
+        self._cutter.cut_copies.clear()
+        if not os.path.lexists(path) and self._is_made_by_run(path) and self._copies.to_cut(path, point.at):
+            fill(path, [])
+
+    def _undo_rotations(self, path: str, point: LogPoint, *, is_same: bool) -> bool:
+        """Gives the parts of a log that was cut the names that they had at ``point``. Returns False if one is lost."""
+        if is_same or not point.size or path not in self._ends:
+            self._copies.close_gaps(path, point.at)
+            return bool(point.size) or not self._copies.has_compressed_lines(path, point.at)
+        size = point.size
+        if self._copies.rotate_back(path, lambda part: _end_of(part, size) == self._ends[path]):
+            return True
+        # A copy with a date is not moved back, because the clock has moved on.
+        is_deleted = any(parsed(copy).number is not None for copy in self._cutter.cut_copies)
+        return not is_deleted and not self._copies.has_compressed_lines(path, point.at - CLOCK_SLACK)
+
+    def _undo_all_rotations(self, path: str) -> None:
+        """Like `_undo_rotations`, for a cut to the start. Only the first part may have lines from before the run."""
+        if self._is_made_by_run(path):
+            self._copies.remove_compressed(path)
+        if (cut := self._cutter.cut_copies) and not self._copies.rotate_back(path, cut.__contains__):
+            self._copies.close_gaps(path, START.at)
 
     def _resume_other_file(self, path: str, point: LogPoint) -> None:
         """Takes the repeated setup's lines out of a file that is no log so far, and remembers a possible marker."""
@@ -431,6 +461,8 @@ class Logs:
         for path in sorted(paths):
             with contextlib.suppress(OSError, ValueError):
                 self._flush(path)
+                if is_from_start:
+                    self._prepare_cut(path, START)
                 if is_from_start and path in self._after_earlier_loop:
                     self._cut_to_earlier_loop(path, *self._after_earlier_loop[path])
                 elif path in self._journal.marks["events"] and is_from_start:
@@ -445,6 +477,7 @@ class Logs:
                         # If it is a row after all, the first step writes it again.
                         self._headers[path] = header
                     self._cutter.cut_earlier_attempts(path, self._old_size(path), floor=len(header))
+                    self._undo_all_rotations(path)
                     self._remove_if_unused(path)
                 elif is_from_start:
                     self._resume_other_file(path, START)
@@ -462,6 +495,8 @@ class Logs:
                 self._cutter.cut_all(path, first, last.size, self._spared.get(path), until=last.at)
         elif self._journal.is_log(path):
             self._cutter.cut(path, first, self._old_size(path), until=last.at)
+            if self._cutter.cut_copies:
+                self._copies.rotate_back(path, self._cutter.cut_copies.__contains__)
         self._measure(path)
 
     def _note_absent_curves(self, sizes: Mapping[str, int]) -> None:

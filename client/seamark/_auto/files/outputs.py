@@ -512,6 +512,7 @@ class Outputs:
     def before_removal(self, path: str) -> None:
         """Records that the script removes the existing ``path``."""
         is_in_loop = self.position.phase in IN_LOOP
+        self.logs.before_deletion(path)
         self.before_leaving(path)
         self.writers.note_emptied(path)
         if len(self._removed) < MOST_PATHS and (is_in_loop or not os.path.isdir(path)):

@@ -16,7 +16,7 @@ import socket
 from collections.abc import Callable, Iterable
 from pathlib import Path
 
-from seamark._auto.files.log_copies import log_of
+from seamark._auto.files.log_copies import parsed
 from seamark._auto.record.events import RunRecord
 from seamark._auto.record.names import DIRECTORY, checksum
 from seamark._base import files
@@ -64,7 +64,7 @@ class ProvisionalFiles:
 
     def before_write(self, path: str) -> None:
         """Notes that the script is about to create ``path``, or to write it in place."""
-        if self._folder is None or path in self._known or self._is_log(log_of(path)):
+        if self._folder is None or path in self._known or self._is_log(parsed(path).log):
             return
         if os.path.lexists(path):
             self._keep(path, may_link=False)
@@ -73,7 +73,7 @@ class ProvisionalFiles:
 
     def before_leaving(self, path: str) -> None:
         """Notes that the script is about to remove, rename or replace ``path``, which may be a directory."""
-        if self._folder is None or self._is_log(log_of(path)):
+        if self._folder is None or self._is_log(parsed(path).log):
             return
         self._keep(path, may_link=True)
         for directory, _, names in () if os.path.islink(path) else os.walk(path):
