@@ -21,7 +21,7 @@ handler.namer, handler.rotator = lambda name: name + '.gz', compress
 """
 
 
-def handler(options="maxBytes=350, backupCount=3"):
+def handler(options="maxBytes=450, backupCount=3"):
     return (
         "import logging.handlers; log = logging.getLogger('a'); log.propagate = False\n"
         f"log.addHandler(handler := logging.handlers.RotatingFileHandler('a.log', {options}))\n"
@@ -50,26 +50,28 @@ def check(trial, tmp_path, script):
         if after_kills:
             after_kills(out)
         if trial(out, script, **RARE, restarts_freely=True):
-            assert falls and trial(out, script, **RARE) == 0, read(out)
+            assert falls, read(out)
+            assert trial(out, script, **RARE) == 0, read(out)
         assert logs_in(out) == logs_in(plain), read(out)
         assert not list(out.glob("_seamark*"))
-        assert ("falls back" in read(out)) == bool(falls) and falls in read(out), read(out)
+        assert ("falls back" in read(out)) == bool(falls), read(out)
+        assert falls in read(out), read(out)
 
     return run
 
 
-@pytest.mark.parametrize("kills", [(15,), (24, 12), (24, 21)], ids=str)
+@pytest.mark.parametrize("kills", [(18,), (27, 12), (27, 21)], ids=str)
 def test_a_log_is_rotated_at_the_same_lines_after_a_rollback(check, script, kills):
     write(script, handler(), step=STEP)
     check(*kills)
 
 
 HANDLERS = {
-    "the open part is deleted": handler("maxBytes=350, backupCount=1"),
+    "the open part is deleted": handler("maxBytes=450, backupCount=1"),
     "all parts are deleted": handler("maxBytes=250, backupCount=2"),
     "the number is before the suffix": handler() + "handler.namer = lambda name: name.replace('.log', '') + '.log'",
     "the setup code writes lines": handler() + "for _ in range(5): log.error('setup'.ljust(99, '.'))",
-    "the setup code rotates": handler("maxBytes=350, backupCount=9") + "log.error('setup'); handler.doRollover()",
+    "the setup code rotates": handler("maxBytes=450, backupCount=9") + "log.error('setup'); handler.doRollover()",
 }
 
 
@@ -97,7 +99,7 @@ def leave_earlier_logs(home):
 
 
 def test_the_copies_of_an_earlier_run_get_their_numbers_back(check, script):
-    write(script, handler("maxBytes=350, backupCount=9"), step=STEP)
+    write(script, handler("maxBytes=450, backupCount=9"), step=STEP)
     check(27, before=leave_earlier_logs)
 
 
@@ -109,18 +111,18 @@ def remove_deleted_copies(out):
 
 
 def test_the_run_is_replayed_if_the_open_part_is_gone(check, script):
-    write(script, handler("maxBytes=350, backupCount=1"), step=STEP)
+    write(script, handler("maxBytes=450, backupCount=1"), step=STEP)
     check(33, after_kills=remove_deleted_copies, falls="a.log, which rotation has deleted")
 
 
 def test_the_run_is_replayed_if_the_open_part_is_compressed(check, script):
-    write(script, handler("maxBytes=350, backupCount=9") + COMPRESSES, step=STEP)
+    write(script, handler("maxBytes=450, backupCount=9") + COMPRESSES, step=STEP)
     check(27, falls="a.log, which rotation has deleted or compressed")
 
 
 def test_a_replay_begins_with_the_logs_of_an_earlier_run(check, script):
     # No snapshot holds the content of a pipe.
-    set_up = handler("maxBytes=350, backupCount=9") + "pipe = os.pipe(); os.write(pipe[1], bytes(range(12)))"
+    set_up = handler("maxBytes=450, backupCount=9") + "pipe = os.pipe(); os.write(pipe[1], bytes(range(12)))"
     write(script, set_up, step=f"model[-1].bias.data += os.read(pipe[0], 1)[0]; {STEP}")
     check(27, before=leave_earlier_logs, falls="the resumed run differs")
 
@@ -133,17 +135,19 @@ def test_a_rotated_log_keeps_its_lines_if_a_resume_is_refused_for_an_edit(trial,
         assert trial(out, script, **RARE) == ABORTED, read(out)
         script.write_text(original)
 
-    write(script, handler(), step=STEP)
+    # The first repeated step rotates the log.
+    write(script, handler("maxBytes=350, backupCount=3"), step=STEP)
     check(24, after_kills=edit_and_undo)
 
 
 def test_a_line_of_the_user_stays_in_a_log_that_is_rotated_back(trial, tmp_path, script):
     write(script, handler(), step=STEP)
-    assert trial(out := tmp_path / "run", script, kill_at=24, **RARE) == KILLED
+    out = tmp_path / "run"
+    assert trial(out, script, kill_at=24, **RARE) == KILLED
     with open(out / "a.log", "a") as log:
         log.write("remark\n")
     assert trial(out, script, **RARE) == 0, read(out)
     lines = [line for _, part in sorted(logs_in(out).items(), reverse=True) for line in part]
     lines.remove(b"remark")
     assert list(map(int, lines)) == list(range(12))
-    assert len(logs_in(out)["a.log"]) == 3
+    assert len(logs_in(out)["a.log"]) == 4

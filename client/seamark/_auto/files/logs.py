@@ -649,7 +649,9 @@ class Logs:
         return size
 
     def _stop_appending(self, path: str) -> None:
-        if path in self._spared and (file := self._open.get(path)) and not file.closed:
+        # A new file may have got the lines of a rotated copy. A handler rotates it by its position.
+        may_have_changed = path in self._spared or (path in self._new and path in self._appended)
+        if may_have_changed and (file := self._open.get(path)) and not file.closed:
             if "a" not in file.mode:
                 fcntl.fcntl(file, fcntl.F_SETFL, fcntl.fcntl(file, fcntl.F_GETFL) & ~os.O_APPEND)
             file.seek(0, os.SEEK_END)
