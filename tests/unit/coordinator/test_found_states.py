@@ -45,12 +45,11 @@ def test_the_key_of_a_node_can_follow_a_job_but_not_report_its_states() -> None:
     assert refusal("coordinator", "node", "n0", FollowJob(1, "job", FOUND)) is not None
 
 
-def test_a_run_that_is_stopped_after_its_end_has_lost_no_step() -> None:
-    disks = {"/d/loop-1": Disk(5, is_written=True)}
-    trainings = {"/d/loop-1": Training(running=20)}
-    take_report(disks, trainings, {}, SaveReport("/d/loop-1", -1, found=True))
-    take_report(disks, trainings, {}, SaveReport("/d/final-1", 20, found=True, is_final=True))
-    assert [line.text for line in last_lines(disks, trainings, 0, has_succeeded=False)] == [
-        "the newest saved state is step 20 in /d/final-1",
-        "the script had already ended, and its run has finished",
+def test_the_ended_script_of_a_shell_has_lost_no_step() -> None:
+    disks = {"/second": Disk(7, is_written=True)}
+    trainings = {"/first": Training(running=20), "/second": Training(running=7, ended=7)}
+    take_report(disks, trainings, {}, SaveReport("/first", -1, found=True, is_final=True))
+    assert [line.text for line in last_lines(disks, trainings, 0, has_succeeded=False)][:2] == [
+        "the newest saved state is step 7 in /second",
+        "no finished step is lost",
     ]

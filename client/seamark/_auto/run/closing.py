@@ -15,7 +15,7 @@ import msgspec
 
 from seamark._auto.record import directory, finished, names
 from seamark._auto.sync import compile_cache, lists
-from seamark._base.environment import ADDRESS, ALONE
+from seamark._base.environment import ADDRESS, ALONE, STAND_IN
 from seamark._base.urls import is_url
 from seamark._checkpoint_files.saving import writing
 from seamark._engine.pruning import keep_only
@@ -66,6 +66,10 @@ def close_after_success(order: ClosingOrder, memory: HostMemory | None) -> None:
         with area.locked():
             # Unlike msgspec, the json module accepts file names that are not valid UTF-8.
             area.write_header(json.dumps(msgspec.to_builtins(order)).encode())
+        if STAND_IN in os.environ:
+            # The shell goes on, and a later job leaves this script out.
+            for state in order.states:
+                report_found(state, max(directory.saved_steps(state), default=None), is_final=True)
     except OSError as error:
         directory.tell_of_remains(error)
 
@@ -109,7 +113,7 @@ def _tidy(order: ClosingOrder) -> None:
             report_found(state, None)
         if step is not None:
             keep_only(place, [step, *(to_continue if place == state else ())])
-        report_found(place, step, is_final=True)
+        report_found(place, step)
     if order.step is not None and (step is None or step < order.step or not order.step):
         kept = "no checkpoint" if step is None else f"the checkpoint of step {step}"
         tell_user(f"the state after the last step was not saved, so the finished run has {kept}")

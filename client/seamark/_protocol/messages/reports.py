@@ -15,7 +15,7 @@ class SaveReport(Part, frozen=True, tag="save"):
     """A rank has written one of the ``parts`` of a step to a directory, or has failed with this ``error``.
 
     Parts belong together if they have the same ``attempt``. ``found``: nothing was written, and this is the newest
-    complete step in the directory, -1 if it has none. ``is_final``: the run has finished, and this is what it keeps.
+    complete step in the directory, -1 if it has none. ``is_final``: its script has ended, and is not run again.
     """
 
     directory: Text

@@ -176,7 +176,7 @@ def report_save(
 def report_found(directory: str | Path | None, step: int | None, *, is_final: bool = False) -> None:
     """Reports the newest complete step in a directory, which an earlier run may have saved; None if it has none.
 
-    With ``is_final``, the run has finished, and keeps this step.
+    With ``is_final``, its script has ended, so that its later steps are not lost.
     """
     from seamark._protocol.messages.reports import SaveReport
 

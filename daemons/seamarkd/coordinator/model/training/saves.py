@@ -51,7 +51,7 @@ class Disk(Struct, frozen=True):
     is_resumed: bool = False
     """Whether the job resumes such a step by itself."""
     is_final: bool = False
-    """Whether the run has finished, so that there is nothing to resume."""
+    """Whether the run's script has ended, so that its steps need no checkpoint."""
 
 
 class Training(Struct, frozen=True):
@@ -215,8 +215,6 @@ def last_lines(
     lines = [NOTHING_KNOWN if trainings and not saved else newest_saved(disks, checkpoint)]
     if has_succeeded and not unsaved(disks):
         return lines
-    if disks and [*disks.values()][-1].is_final and not has_succeeded:
-        return [*lines, Note("the script had already ended, and its run has finished")]
     # Nothing is known of a directory that the ranks have not yet looked into.
     known = {name: disks[name] if name else Disk() for name in trainings if not name or name in disks}
     own = saved & (known.keys() - {""})
@@ -243,7 +241,7 @@ def _has_tried_to_save(training: Training, disk: Disk) -> bool:
 
 def _loss(name: str, training: Training, disk: Disk, unless: str, *, is_named: bool) -> str:
     lost = max(training.running, training.ended) - max(disk.step, 0)
-    if lost <= 0:
+    if lost <= 0 or disk.is_final:
         return ""
     if not name:
         why = "the run has no checkpoint directory"
