@@ -14,6 +14,7 @@ import shutil
 from collections.abc import Collection, Iterable, Iterator
 from pathlib import Path
 
+from seamark._auto.files.aside import Aside
 from seamark._auto.files.journal import NO_OUTPUT, Journal, outermost
 from seamark._auto.record.events import Event, RunRecord, Writing, only
 from seamark._auto.record.names import DIRECTORY, checksum
@@ -57,18 +58,22 @@ class HeldFiles:
             if number == MOST_FILES:
                 return
 
-    def restore(self, journal: Journal, since: float, *, left_alone: Collection[str] = ()) -> list[str]:
+    def restore(self, journal: Journal, since: float) -> list[str]:
         """Restores the missing files, and those of the training that were created anew after the time ``since``.
 
-        Returns the files that are lost.
+        It leaves alone those that any rank has moved aside for the resume. Returns the files that are lost.
         """
         lost = []
         with self._locked():
-            for link, path in self.links().items():
-                if path in left_alone:
+            links = self.links()
+            missing = {path for path in links.values() if not os.path.lexists(path)}
+            # Another rank may be moving files. It describes each before, so this order misses none.
+            set_aside = Aside(self._record).waiting(links.values())
+            for link, path in links.items():
+                if path in set_aside:
                     continue
                 try:
-                    if not os.path.lexists(path):
+                    if path in missing:
                         _put_back(link, path)
                     elif journal.is_changed_after(path, 0) and _is_replaced(link, path, since):
                         # The script may have opened the new file already.

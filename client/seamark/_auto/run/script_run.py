@@ -287,8 +287,7 @@ class ScriptRun:
         """Restores what other programs have removed during the setup code, and returns the files that are lost."""
         if self._held is None or not self._held.exists:
             return []
-        set_aside = self.outputs.aside.waiting(self._held.links().values())
-        return self._held.restore(self.outputs.journal, self.began_at, left_alone=set_aside)
+        return self._held.restore(self.outputs.journal, self.began_at)
 
     def _insist_on_files(self) -> None:
         lost = self._restore_files()
