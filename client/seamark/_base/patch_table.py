@@ -257,7 +257,7 @@ REGISTERED = (
           "Interrupt the wrapped function with `SIGRTMIN+7`."),
     Patch("os.{supports_dir_fd,supports_fd,supports_follow_symlinks}", "_auto/hooks/file_hooks.py", When.AUTO,
           "Add the patched functions, so that feature checks give the same answers."),
-    Patch("io.FileIO.write", "_auto/files/logs.py", When.AUTO,
+    Patch("io.FileIO.write", "_auto/files/log_writes.py", When.AUTO,
           "Track the data appended to each open log, so that repeated steps and headers appear once."),
     Patch("io.FileIO.{fileno,close}", "_auto/files/children.py", When.AUTO,
           "Notice that a log is a subprocess's output, so that its lines appear once too."),

@@ -11,7 +11,9 @@ hiding        the outputs that repeated code must not see
 rerun         finds the files that the top of an epoch writes wrongly when it runs again
 aside         deletes, truncates and overwrites the script's files, and keeps what it takes away
 provisional   keeps what the repeated steps change, until the verdict on their resume
-logs          follows the files that grow, and takes them back to the restored step
+logs          finds the files that grow, and measures them
+log_writes    intercepts the writes to them
+log_rewind    takes them back to the restored step
 appends       records the ranges of bytes that the run appends
 cutter        takes a rank's ranges out of a log
 ranges        the pure rule that finds them in a file

@@ -19,6 +19,7 @@ from seamark._auto.files import spelling
 from seamark._auto.files.aside import Aside
 from seamark._auto.files.hiding import HiddenOutputs
 from seamark._auto.files.journal import CLOCK_SLACK, Journal, ancestors, is_tiny
+from seamark._auto.files.log_rewind import LogRewind
 from seamark._auto.files.logger_steps import LoggerSteps
 from seamark._auto.files.logs import Logs
 from seamark._auto.files.parent_files import ParentFiles
@@ -97,6 +98,7 @@ class Outputs:
         self.logs = Logs(
             record, journal, position, self.aside, self.parent_files, lambda path: self.add(path, "text", is_new=False)
         )
+        self.log_rewind = LogRewind(self.logs, record, journal, self.aside, self.parent_files)
         self.writers = Writers(record, earlier, journal, position, self.aside, self.logs.has)
         self.provisional = ProvisionalFiles(record, lambda path: self.logs.has(path) or journal.is_log(path))
         self.provisional.after_take_back = self.writers.streams.put_back_earlier_parts
@@ -175,7 +177,7 @@ class Outputs:
             sizes, steps = note.value
             self.skipped_points = []
             # The record has times in milliseconds.
-            self.logs.pass_loop(sizes, note.at + 0.001)
+            self.log_rewind.pass_loop(sizes, note.at + 0.001)
             self.logger_steps.following.update(steps)
             return
         sizes = self.logs.sizes()
@@ -200,7 +202,7 @@ class Outputs:
 
     def undo(self) -> None:
         """Takes back what this attempt's setup code has done to the files, which belong to another run."""
-        self.logs.undo()
+        self.log_rewind.undo()
         self.writers.undo()
 
     def finish(self, *, is_last_rank: bool) -> None:
@@ -229,13 +231,13 @@ class Outputs:
             )
         self.aside.step = step
         if not is_of_parent:
-            self.logs.give_back(saved.get("logs", {}), saved.get("log_ends", {}), snapshot_at)
+            self.log_rewind.give_back(saved.get("logs", {}), saved.get("log_ends", {}), snapshot_at)
         self.aside.settle(is_end=False)
         self.end_replay()
         self._rotation.remove_again(snapshot_at, self.position.stage)
         later = self.series.recall_later(snapshot_at or math.inf, saved.get("latest_files", ()))
         self.own_names.update(map(os.path.basename, later))
-        self.logs.resume(saved.get("logs", {}), saved.get("log_ends", {}), snapshot_at, is_of_parent=is_of_parent)
+        self.log_rewind.resume(saved.get("logs", {}), saved.get("log_ends", {}), snapshot_at, is_of_parent=is_of_parent)
         self.logger_steps.restore({} if is_of_parent else saved.get("logger_steps", {}))
         self.writers.resume({} if is_of_parent else saved, snapshot_at)
         self.read_backs.resume(saved)
@@ -268,7 +270,7 @@ class Outputs:
         self.writers.start_over()
         if is_from_start and not self.own_checkpoints:
             self.read_backs.start_over()
-        self.logs.start_over(is_from_start=is_from_start)
+        self.log_rewind.start_over(is_from_start=is_from_start)
         self.logger_steps.start_over(is_from_start=is_from_start and is_protected and not self.own_checkpoints)
         for log_point in points if is_from_start else ():
             with contextlib.suppress(OSError):

@@ -214,7 +214,7 @@ class Travel:
             elif ranks[path] <= {record.rank}:
                 outputs.aside.cut(path, size, os.path.getsize(path), repeated_from=restored)
 
-        outputs.logs.named_as_lost = self._arrival.resume(moment, logs, cut)
+        outputs.log_rewind.named_as_lost = self._arrival.resume(moment, logs, cut)
 
     def send_final(self, step: int) -> list[str]:
         """Sends the outputs of the finished script, and returns warnings. Raises an OSError if that fails."""

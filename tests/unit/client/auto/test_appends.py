@@ -50,9 +50,9 @@ class Rank:
     def resume(self, snapshot):
         self.train()
         if snapshot:
-            self.outputs.logs.resume(*snapshot)
+            self.outputs.log_rewind.resume(*snapshot)
         else:
-            self.outputs.logs.start_over(is_from_start=True)
+            self.outputs.log_rewind.start_over(is_from_start=True)
 
 
 @pytest.fixture
