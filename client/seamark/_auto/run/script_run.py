@@ -5,11 +5,10 @@ from __future__ import annotations
 import atexit
 import contextlib
 import os
-import re
 import signal
 import sys
 from collections.abc import Callable, Iterable, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NoReturn
 
 import msgspec
 
@@ -17,7 +16,6 @@ from seamark._auto.files.edits import NAMED, Edits
 from seamark._auto.files.inheritance import inherit
 from seamark._auto.files.journal import Journal, ancestors
 from seamark._auto.files.outputs import Outputs
-from seamark._auto.files.writers.writings import has_unfinished_files
 from seamark._auto.phases import IN_LOOP, REPLAY, RERUN, RunEvent, RunPhase, ScriptPosition, stage_of_loop
 from seamark._auto.record import directory, finished, names
 from seamark._auto.record.directory import BEGUN_ANEW
@@ -39,8 +37,10 @@ from seamark._auto.record.outside import with_moved
 from seamark._auto.record.parent import DEAD_END, Parent, find_parent
 from seamark._auto.record.restarts import UNPROTECTED, UnprotectedRestart
 from seamark._auto.record.stored_records import has_peers
-from seamark._auto.run import done_scripts
+from seamark._auto.run import done_scripts, known_loops
+from seamark._auto.run.changed_outputs import refuse_rewritten, tell_if_all_absent
 from seamark._auto.run.ending import Ending
+from seamark._auto.run.expected_resume import expect_resume
 from seamark._auto.run.finishing import Finishing, present_notes, remove_links
 from seamark._auto.run.held_files import HeldFiles, files_of_training
 from seamark._auto.sync.from_parent import restore_outputs_of
@@ -55,7 +55,6 @@ from seamark._base.environment import (
     PARENT_PROGRAM,
     PARENT_STEP,
     RESUME_FROM,
-    RESUME_STEP,
 )
 from seamark._base.exceptions import ABORT_EXIT_CODE, RestartAbort
 from seamark._base.job_settings import ACCEPT_DIFFERENCE, COPY_OUTPUTS
@@ -64,7 +63,7 @@ from seamark._base.user_code import calling_packages
 from seamark._migrations.run import look_for_former_name
 from seamark._objects.locations import any_store
 from seamark._objects.store import StoreError, abort_after
-from seamark._worker.connection.notices import abort_job, some, tell_user
+from seamark._worker.connection.notices import abort_job, some
 from seamark._worker.host import launched
 from seamark._worker.host.host_memory import HostMemory
 from seamark._worker.stops import preemption, script_handlers
@@ -73,7 +72,6 @@ from seamark._worker.user_stops import QUIT_REASON, has_quit_debugger, is_job_in
 if TYPE_CHECKING:
     from seamark._state.schema import Metadata
 
-KEY = "seamark/run"
 PLACE = "directory of the run"
 """The name of the `Note` with the name of the run's directory, by which a restart finds it without asking a bucket."""
 OWN_RESUME = "left to its own resume"
@@ -203,9 +201,7 @@ class ScriptRun:
             except (RestartAbort, StoreError) as error:
                 self._keeps_state = self.is_refused = True
                 self._release_files()
-                abort = error if isinstance(error, RestartAbort) else abort_after(error, str(error))
-                abort_job(abort)
-                raise abort from None
+                _abort(error)
         self.record.rank = launched.own_rank()
 
     def _read(self, number: int) -> None:
@@ -262,7 +258,7 @@ class ScriptRun:
             self._release_files()
             return
         if self.saved and states and all(each.job != record.job for each in trainings):
-            self._check_outputs(max(event.at for event in earlier if event.job != record.job), overwritten)
+            self._check_outputs(earlier, overwritten)
         if self.watches_files:
             self.outputs.before_script()
         if self._held and self.has_state and not self.outputs.script_resumes_itself:
@@ -356,34 +352,15 @@ class ScriptRun:
             with self._restoring_outputs():
                 self.travel.before_write(path)
         except (RestartAbort, StoreError) as error:
-            abort = error if isinstance(error, RestartAbort) else abort_after(error, str(error))
-            abort_job(abort)
-            raise abort from None
+            _abort(error)
 
-    def _check_outputs(self, last_event: float, of_command: set[str]) -> None:
-        """Raises RestartAbort if another job has overwritten this run's outputs, other than those ``of_command``."""
-        first = self.outputs.journal.first
-        since = max(last_event, directory.saved_at(self.record.absolute(self.saved[-1].directory)))
-        changed = list(self.outputs.seals.broken((path for path in first if path not in of_command), since))
-        numbered = {path for path, each in first.items() if each.is_new and re.search(r"\d$", path)}
-        is_taken = any(first[path].kind == "checkpoint" or not numbered.isdisjoint(ancestors(path)) for path in changed)
-        text = f"since this run has stopped, something else has rewritten {some([*map(shown_path, changed)], ', ')}"
-        if is_taken and not ACCEPT_DIFFERENCE.read():
-            raise RunRefused(
-                f"{text}. The run would use or overwrite these files. To resume it, move them away, or add "
-                "--accept-difference if that is harmless. To start again, use --from-scratch"
-            )
-        if changed:
-            tell_user(text)
-        journal = self.outputs.journal
-        written = [path for path in first if journal.is_changed_after(path, 0) and first[path].rank == 0]
+    def _check_outputs(self, earlier: list[Event], of_command: set[str]) -> None:
+        last_event = max(event.at for event in earlier if event.job != self.record.job)
+        saved_at = directory.saved_at(self.record.absolute(self.saved[-1].directory))
+        refuse_rewritten(self.outputs, max(last_event, saved_at), of_command)
         is_told_later = self.travel is not None and self.travel.has_arrived
-        is_lost = written and self.has_state and not is_told_later and not any(map(os.path.lexists, written))
-        if is_lost and not launched.own_rank():
-            tell_user(
-                "the run resumes without the files that its script has written on an earlier machine: "
-                f"{some([*map(shown_path, written)], ', ')}. To keep them, write them to persistent storage"
-            )
+        if self.has_state and not is_told_later and not launched.own_rank():
+            tell_if_all_absent(self.outputs.journal)
 
     def _prepare_replay(self, earlier: list[Event], *, is_in_memory: bool) -> None:
         self.is_left_to_script = any(note.name == OWN_RESUME for note in only(Note, earlier))
@@ -391,31 +368,20 @@ class ScriptRun:
             # The script runs as under torchrun, so nothing is hidden from it, and no file is taken back.
             earlier = [note for note in only(Note, earlier) if note.name == UNPROTECTED]
         trainings = only(TrainingStarted, earlier)
-        self.saved = [each for _, each in sorted({each.number: each for each in trainings}.items())]
         self.notes = {note.name: note.value for note in only(Note, earlier)}
         # A new host gets the snapshots of the others.
         is_in_memory |= has_peers() and any(each.job == self.record.job for each in trainings)
-        self.has_state = is_in_memory or not trainings or self.parent is not None
-        resumes_itself = False
-        if not self.has_state:
-            times = [directory.saved_at(self.record.absolute(each.directory)) for each in self.saved]
-            saved_at = max(times)
-            # The files then go back to the last state, as if the run had never reached the loops behind it.
-            while saved_at and not times.pop() and self.saved[-1].loop[0] and not self.notes.get(UNPROTECTED):
-                self.saved.pop()
-            self.has_state = saved_at > 0
-            prefers_newer = self.saved[-1].prefers_newer and RESUME_STEP not in os.environ
-            prefers_newer = prefers_newer and not has_unfinished_files(earlier)
-            # A finished training that is too short for a checkpoint begins again, and so takes its lines back.
-            may_resume = prefers_newer or not (self.has_state or finished.has_ended(earlier))
-            resumes_itself = may_resume and not self._has_lost_files and self._script_saved_at(earlier) > saved_at
-        if self.notes.get(UNPROTECTED):
-            # Only the script's own checkpoints have the progress.
-            resumes_itself = True
-            if not trainings:
-                self.record.rank = launched.own_rank()
-                self._restart = UnprotectedRestart(self.record, earlier)
-                earlier = []
+        self.saved, self.has_state, resumes_itself = expect_resume(
+            earlier,
+            self.record,
+            has_state_elsewhere=is_in_memory or self.parent is not None,
+            is_protected=not self.notes.get(UNPROTECTED),
+            has_lost_files=self._has_lost_files,
+        )
+        if self.notes.get(UNPROTECTED) and not trainings:
+            self.record.rank = launched.own_rank()
+            self._restart = UnprotectedRestart(self.record, earlier)
+            earlier = []
         self.is_repeated = bool(earlier)
         self.position = ScriptPosition(RunPhase.REPEATED_SETUP if earlier else RunPhase.FIRST_SETUP)
         self.outputs = Outputs(self.record, earlier, self.position, self.parent, script_resumes_itself=resumes_itself)
@@ -425,12 +391,6 @@ class ScriptRun:
         self.outputs.hidden.show(set(map(self.record.absolute, self.notes.get(NAMED, ()))))
         self.outputs.own_names.update(map(os.path.basename, self._restart.saves))
         self.inputs.expect(name for each in filter(None, known[-1:]) for name in each.inputs)
-
-    def _script_saved_at(self, earlier: list[Event]) -> float:
-        """Returns the time of the newest checkpoint that a training loop of the script has written, or 0."""
-        saves = (each for each in only(Wrote, earlier) if each.kind == "checkpoint" and each.is_of_loop)
-        paths = (self.record.absolute(each.path) for each in saves)
-        return max(map(os.path.getmtime, filter(os.path.exists, paths)), default=0.0)
 
     def follow_fork(self) -> None:
         """Makes this process the run's owner. Call it in a forked child that takes over the script's role."""
@@ -471,10 +431,7 @@ class ScriptRun:
     def offer(self, store: Any, ranks: int) -> None:
         """Publishes the saved training loops to a new process group's store, because a new host may know of none."""
         self.find_place()
-        if self.saved:
-            store.set(KEY, msgspec.json.encode([(each.number, each.loop) for each in self.saved]))
-        if store.add(f"{KEY}/ranks", 1) == ranks:
-            store.set(f"{KEY}/complete", "")
+        known_loops.publish(store, self.saved, ranks)
         self._store = store
 
     def agree(self) -> None:
@@ -485,12 +442,7 @@ class ScriptRun:
         self._insist_on_files()
         if store := self._store:
             self._store = None
-            store.wait([f"{KEY}/complete"])
-            if store.check([KEY]):
-                known = msgspec.json.decode(store.get(KEY), type=list[tuple[int, tuple[str, int]]])
-                self.saved = self.saved[: len(known)] + [
-                    TrainingStarted(*each, "") for each in known[len(self.saved) :]
-                ]
+            self.saved = known_loops.agreed(store, self.saved)
 
     @property
     def saved_loops(self) -> list[tuple[str, int]]:
@@ -725,6 +677,12 @@ class ScriptRun:
 
 
 _current: ScriptRun | None = None
+
+
+def _abort(error: RestartAbort | StoreError) -> NoReturn:
+    abort = error if isinstance(error, RestartAbort) else abort_after(error, str(error))
+    abort_job(abort)
+    raise abort from None
 
 
 def _check_no_state_in(run: str) -> None:
