@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import fcntl
 import os
+import shutil
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -115,6 +116,37 @@ def move(old: Path, new: Path) -> None:
         os.rename(old, new)
         return
     os.unlink(old)
+
+
+def try_link(path: str, link: str | Path) -> bool:
+    """Give a file the second name ``link``, and return whether that was possible."""
+    with suppress(OSError):
+        os.link(path, link)
+        return True
+    return False
+
+
+def link_or_copy(path: str, kept: str | Path, *, may_link: bool) -> None:
+    """Keep a file's present version, with its times and permissions, under the unused name ``kept``.
+
+    Args:
+        may_link: False if the file is about to change in place, which would change a hard link too.
+    """
+    if may_link and try_link(path, kept):
+        return
+    try:
+        shutil.copy2(path, kept)
+    except BaseException:
+        with suppress(OSError):
+            os.unlink(kept)
+        raise
+
+
+def below(folder: str) -> Iterator[str]:
+    """Yield the files in a folder and in its subfolders. A path that is no folder has none."""
+    for directory, _, names in os.walk(folder):
+        for name in names:
+            yield os.path.join(directory, name)
 
 
 def fsync(path: Path) -> None:

@@ -17,6 +17,7 @@ from seamark._auto.files.aside import BLOCK, Aside, fill
 from seamark._auto.files.journal import CLOCK_SLACK, Journal
 from seamark._auto.record.events import Note, RunRecord, only
 from seamark._auto.record.names import DIRECTORY, checksum
+from seamark._base import files
 
 COPY = re.compile(r"(.+)\.(\d[-_\d]*)(\.[a-z]+)??(\.(?:gz|bz2|xz|zst|zip))?")
 SHIFTS_COPIES = "shifts copies"
@@ -77,8 +78,7 @@ class LogCopies:
     def before_deletion(self, log: str, copy: str) -> None:
         """Keeps a copy that the script is about to remove or replace, if it can be linked."""
         for prefix in self._prefixes(log):
-            with contextlib.suppress(OSError):
-                os.link(copy, f"{prefix}{time.time_ns()}")
+            if files.try_link(copy, f"{prefix}{time.time_ns()}"):
                 break
         self._with_links.add(log)
         total = 0

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import contextlib
 import os
-import shutil
 import stat
 from pathlib import Path
 
 from seamark._auto.files.journal import Journal, ancestors
 from seamark._auto.record.events import PARENT, Event, RunRecord, Wrote, only
 from seamark._auto.record.names import DIRECTORY, checksum
+from seamark._base import files
 from seamark._base.exceptions import RestartAbort
 from seamark._base.shown_paths import shown_path
 from seamark._worker.connection.notices import abort_job, tell_user
@@ -65,8 +65,8 @@ class ParentFiles:
 
     def before_removal(self, path: str) -> None:
         """Like `before_write`, for a file or a directory that is about to lose its name."""
-        inside = os.walk(path) if self._journal.first and not os.path.islink(path) else ()
-        for each in (path, *(os.path.join(folder, name) for folder, _, files in inside for name in files)):
+        inside = files.below(path) if self._journal.first and not os.path.islink(path) else ()
+        for each in (path, *inside):
             self._keep(each, may_link=True)
 
     def _is_output(self, path: str) -> bool:
@@ -85,11 +85,7 @@ class ParentFiles:
         unfinished = f"{copy}.{os.urandom(4).hex()}"
         try:
             os.makedirs(os.path.dirname(copy), exist_ok=True)
-            with contextlib.suppress(OSError):
-                if may_link:
-                    os.link(path, unfinished)
-            if not os.path.lexists(unfinished):
-                shutil.copy2(path, unfinished)
+            files.link_or_copy(path, unfinished, may_link=may_link)
             # Another rank may have been quicker, and may have changed the file since.
             if not os.path.lexists(copy):
                 os.rename(unfinished, copy)

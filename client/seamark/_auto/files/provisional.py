@@ -76,9 +76,9 @@ class ProvisionalFiles:
         if self._folder is None or self._is_log(parsed(path).log):
             return
         self._keep(path, may_link=True)
-        for directory, _, names in () if os.path.islink(path) else os.walk(path):
-            for name in names:
-                self._keep(os.path.join(directory, name), may_link=True)
+        if not os.path.islink(path):
+            for each in files.below(path):
+                self._keep(each, may_link=True)
 
     def _keep(self, path: str, *, may_link: bool) -> None:
         assert self._folder is not None
@@ -87,9 +87,7 @@ class ProvisionalFiles:
         kept = self._folder / os.urandom(8).hex()
         with contextlib.suppress(OSError):
             self._folder.mkdir(exist_ok=True)
-            if not (may_link and _link(path, kept)):
-                files.create(kept, Path(path), sync=False)
-                shutil.copystat(path, kept)
+            files.link_or_copy(path, kept, may_link=may_link)
             self._note(path, kept.name)
 
     def _note(self, path: str, version: str | None) -> None:
@@ -141,10 +139,3 @@ class ProvisionalFiles:
             shutil.rmtree(self._folder, ignore_errors=True)
         self._folder = None
         self._known = set()
-
-
-def _link(path: str, kept: Path) -> bool:
-    with contextlib.suppress(OSError):
-        os.link(path, kept)
-        return True
-    return False

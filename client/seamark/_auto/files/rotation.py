@@ -15,6 +15,7 @@ from seamark._auto.files.versions import sample_of
 from seamark._auto.phases import is_loop
 from seamark._auto.record.events import Event, Note, RunRecord, only
 from seamark._auto.record.names import checksum
+from seamark._base import files
 from seamark._base.shown_paths import shown_path
 from seamark._worker.connection.notices import tell_user
 
@@ -88,9 +89,8 @@ class Rotation:
 
 def _checksums(path: str) -> list[int]:
     """Returns a checksum of the name, size and both ends of each file at or below ``path``."""
-    inside = (os.path.join(folder, name) for folder, _, names in os.walk(path) for name in names)
     checksums = []
-    for file in inside if os.path.isdir(path) else [path]:
+    for file in files.below(path) if os.path.isdir(path) else [path]:
         size = os.lstat(file).st_size
         # Reading a pipe would block.
         sample = sample_of(file, size) if os.path.isfile(file) else 0

@@ -11,6 +11,7 @@ from collections.abc import Iterable, Iterator
 
 from seamark._auto.record.events import RunRecord
 from seamark._auto.record.names import checksum
+from seamark._base import files
 
 SEALS, SLOTS, SEAL, SAMPLE = "seals", 4_096, struct.Struct("<IqI"), 16 << 10
 
@@ -89,8 +90,9 @@ class FirstReads:
             self._replaced.add((path, stage))
             if not os.path.exists(kept := self._kept(path, stage)):
                 with contextlib.suppress(OSError):
-                    is_linked = not is_in_place and os.stat(path).st_dev == os.stat(os.path.dirname(kept)).st_dev
-                    (os.link if is_linked else shutil.copyfile)(path, unfinished := f"{kept}.{os.getpid()}")
+                    unfinished = f"{kept}.{os.urandom(4).hex()}"
+                    if is_in_place or not files.try_link(path, unfinished):
+                        shutil.copyfile(path, unfinished)
                     os.rename(unfinished, kept)
 
     def _kept(self, path: str, stage: int) -> str:

@@ -22,6 +22,7 @@ from seamark._auto.record.fingerprint import ARGUMENTS, RunFingerprint, Sources,
 from seamark._auto.record.input_files import checksum_of
 from seamark._auto.record.names import DIRECTORY
 from seamark._base.environment import LOOPS_DIRECTORY, RESUME_FROM, RESUME_STEP, VERIFY_RUN, WORKER
+from seamark._base.files import below
 from seamark._worker.host import launched
 from seamark._worker.shell import logs
 
@@ -167,7 +168,6 @@ def _begins_with(path: str, size: int, checksum: int, blocks: int) -> bool:
 
 def _files_in(paths: list[str]) -> Iterator[str]:
     for path in outermost(paths):
-        below = (os.path.join(folder, name) for folder, _, names in os.walk(path) for name in names)
-        for each in below if os.path.isdir(path) else [path]:
+        for each in below(path) if os.path.isdir(path) else [path]:
             if os.path.isfile(each) and not NO_OUTPUT.search(each) and f"/{DIRECTORY}" not in each:
                 yield each

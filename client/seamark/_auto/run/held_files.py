@@ -99,7 +99,7 @@ class HeldFiles:
 
     def links(self) -> dict[str, str]:
         """Maps each link to the path of its file."""
-        links = (os.path.join(folder, name) for folder, _, names in os.walk(self._folder) for name in names)
+        links = files.below(self._folder)
         return {link: self._record.absolute(link.removeprefix(f"{self._folder}/{TOP}")) for link in links}
 
     def release(self) -> None:
@@ -127,12 +127,11 @@ def files_of_training(events: list[Event], record: RunRecord) -> Iterator[str]:
     recorded = {*changed, *(record.absolute(each.path) for each in only(Writing, events))}
     yield from filter(_is_plain_file, recorded)
     for top in outermost(path for path, each in changed.items() if each.is_new and each.kind == "directory"):
-        for folder, _, names in os.walk(top):
-            for path in (os.path.join(folder, name) for name in names):
-                with contextlib.suppress(OSError):
-                    # An empty file may be the user's signal to the script, which the command removes on purpose.
-                    if path not in recorded and _is_plain_file(path) and os.path.getsize(path):
-                        yield path
+        for path in files.below(top):
+            with contextlib.suppress(OSError):
+                # An empty file may be the user's signal to the script, which the command removes on purpose.
+                if path not in recorded and _is_plain_file(path) and os.path.getsize(path):
+                    yield path
 
 
 def _is_plain_file(path: str) -> bool:
@@ -140,10 +139,8 @@ def _is_plain_file(path: str) -> bool:
 
 
 def _link(path: str, link: str, *, is_hard: bool) -> None:
-    if is_hard:
-        with contextlib.suppress(OSError):
-            os.link(path, link)
-            return
+    if is_hard and files.try_link(path, link):
+        return
     if os.path.exists(path):
         os.symlink(path, link)
 
@@ -170,6 +167,7 @@ def _put_back(link: str, path: str) -> None:
         os.link(link, path)
         return
     # The command has moved the file, as to a backup, which the run must not change.
-    shutil.copy2(link, unfinished := os.path.join(os.path.dirname(path), f"{DIRECTORY}.unfinished"))
+    unfinished = os.path.join(os.path.dirname(path), f"{DIRECTORY}.unfinished")
+    shutil.copy2(link, unfinished)
     os.rename(unfinished, path)
     _link_again(path, link)
