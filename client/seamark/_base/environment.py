@@ -97,6 +97,11 @@ STORE = "SEAMARK_STORE"
 """``HOST:PORT`` of the job's TCPStore. HOST is the MASTER_ADDR with which the script starts; it may change that."""
 
 
+def for_helper(environ: Mapping[str, str]) -> dict[str, str]:
+    """Returns the variables for a Python program of Seamark's own, which must not be taken for a script."""
+    return {name: value for name, value in environ.items() if name not in (WORKER, VERIFY_RUN)}
+
+
 class DrillStage(StrEnum):
     """The values of `DRILL`."""
 

@@ -19,7 +19,7 @@ from collections.abc import Callable, Sequence
 
 import msgspec
 
-from seamark._base.environment import VERIFY_RUN, WORKER
+from seamark._base.environment import for_helper
 from seamark._base.job_settings import BUCKET_TIMEOUT
 from seamark._objects import outages
 from seamark._objects.credentials import bucket_of, environment_for
@@ -172,7 +172,7 @@ def _start_helper(bucket: str) -> socket.socket:
         os.posix_spawn(
             sys.executable,
             [sys.executable, "-P", "-m", "seamark._objects.transfers"],
-            {name: value for name, value in environ.items() if name not in (WORKER, VERIFY_RUN)},
+            for_helper(environ),
             file_actions=[(os.POSIX_SPAWN_DUP2, other.fileno(), 0)],
             setsigmask=SIGNALS,
         )

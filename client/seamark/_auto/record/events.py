@@ -171,6 +171,12 @@ def only[E: Event](kind: type[E], events: list[Event]) -> list[E]:
     return [event for event in events if isinstance(event, kind)]
 
 
+def latest_trainings(events: list[Event]) -> list[TrainingStarted]:
+    """The last start of each training loop, in the order of the loops."""
+    by_number = {each.number: each for each in only(TrainingStarted, events)}
+    return [by_number[number] for number in sorted(by_number)]
+
+
 class RunRecord:
     """Reads and appends to the run record from one process.
 

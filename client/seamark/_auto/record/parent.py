@@ -24,6 +24,7 @@ from seamark._auto.record.events import (
     RunRecord,
     TrainingStarted,
     Wrote,
+    latest_trainings,
     only,
     read_events,
 )
@@ -218,13 +219,12 @@ def _candidate(run: str, abandoned: str) -> _Candidate:
     """Reads a run. If one of its loops has the folder ``abandoned``, the checkpoints in that are the run's last."""
     events = read_events(run)
     dead_ends = dead_ends_in(events)
-    trainings = {each.number: each for each in only(TrainingStarted, events)}
     loops: list[tuple[TrainingStarted, dict[int, str]]] = []
-    for number, training in sorted(trainings.items()):
+    for training in latest_trainings(events):
         state = _state_of(run, training, events)
         if abandoned and (steps := _steps_in([f"{state}/{abandoned}"], dead_ends)):
             return _Candidate(run, events, [*loops, (training, steps)])
-        loops.append((training, _steps_in([state, f"{run}/final-{number + 1}"], dead_ends)))
+        loops.append((training, _steps_in([state, f"{run}/final-{training.number + 1}"], dead_ends)))
     return _Candidate(run, events, [] if abandoned else loops)
 
 

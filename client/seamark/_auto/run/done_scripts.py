@@ -21,7 +21,7 @@ from seamark._auto.record.events import DamagedRecord, Event, Note, RunRecord, T
 from seamark._auto.record.fingerprint import ARGUMENTS, RunFingerprint, Sources, differing
 from seamark._auto.record.input_files import checksum_of
 from seamark._auto.record.names import DIRECTORY
-from seamark._base.environment import LOOPS_DIRECTORY, RESUME_FROM, RESUME_STEP, VERIFY_RUN, WORKER
+from seamark._base.environment import LOOPS_DIRECTORY, RESUME_FROM, RESUME_STEP, for_helper
 from seamark._base.files import below
 from seamark._worker.host import launched
 from seamark._worker.shell import logs
@@ -113,7 +113,7 @@ def _agree(key: str, *, is_done: bool) -> bool:
     voters = max(hosts, int(os.environ.get("WORLD_SIZE", "1")))
     # The vote needs torch, which this process must not import before its script.
     command = [sys.executable, "-P", "-c", VOTE, key, str(int(is_done)), str(voters)]
-    environ = {name: value for name, value in os.environ.items() if name not in (WORKER, VERIFY_RUN)}
+    environ = for_helper(os.environ)
     return not subprocess.run(command, env=environ, stdin=subprocess.DEVNULL, capture_output=True).returncode
 
 

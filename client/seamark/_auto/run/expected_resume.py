@@ -12,6 +12,7 @@ from seamark._auto.record.events import (
     RunRecord,
     TrainingStarted,
     Wrote,
+    latest_trainings,
     only,
 )
 from seamark._base.environment import (
@@ -43,8 +44,7 @@ def expect_resume(
         is_protected: False if the script has trained without snapshots.
         has_lost_files: whether another training of the command has overwritten a file of this run's steps.
     """
-    by_number = {each.number: each for each in only(TrainingStarted, earlier)}
-    saved = [by_number[number] for number in sorted(by_number)]
+    saved = latest_trainings(earlier)
     if has_state_elsewhere or not saved:
         return ExpectedResume(saved, has_state=True, script_resumes_itself=not is_protected)
     times = [directory.saved_at(record.absolute(each.directory)) for each in saved]

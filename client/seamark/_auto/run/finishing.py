@@ -12,7 +12,7 @@ from seamark._auto.files.aside import remove_link
 from seamark._auto.files.journal import Journal, ancestors
 from seamark._auto.files.outputs import Outputs
 from seamark._auto.record import directory, finished
-from seamark._auto.record.events import Note, RunRecord, TrainingStarted, only
+from seamark._auto.record.events import Note, RunRecord, TrainingStarted, latest_trainings, only
 from seamark._auto.record.parent import DEAD_END
 from seamark._auto.record.stored_records import has_peers
 from seamark._auto.run.closing import ClosingOrder, close_after_success
@@ -77,8 +77,7 @@ class Finishing:
 
     def close_as_recorded(self, *, is_kept: bool) -> None:
         """Orders the closing of a run in which this process has trained nothing that Seamark protects."""
-        trainings = {each.number: each for each in only(TrainingStarted, self.record.read())}
-        order = self._order([trainings[number] for number in sorted(trainings)], is_kept=is_kept)
+        order = self._order(latest_trainings(self.record.read()), is_kept=is_kept)
         close_after_success(order, self.memory)
 
     def _order(self, trainings: Sequence[TrainingStarted], *, is_kept: bool) -> ClosingOrder:
@@ -107,8 +106,7 @@ class Finishing:
 
     def _remove_links_of_host(self) -> None:
         """Removes the links on this host's own disks once its ranks have finished. The job's last rank can't."""
-        first = self.record.rank - int(os.environ.get("LOCAL_RANK", "0"))
-        ranks = range(first, first + int(os.environ.get("LOCAL_WORLD_SIZE", "1")))
+        ranks = launched.ranks_of_host(self.record.rank)
         done = [note for note in self._present(FINISHED) if note.rank in ranks]
         if len(done) == len(ranks):
             remove_links(self.record, (link for link in self._links_at_end(done) if not disk_of(link).is_shared))

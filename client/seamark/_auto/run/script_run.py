@@ -29,6 +29,7 @@ from seamark._auto.record.events import (
     RunRecord,
     TrainingStarted,
     Wrote,
+    latest_trainings,
     only,
 )
 from seamark._auto.record.fingerprint import ARGUMENTS, Sources
@@ -224,23 +225,23 @@ class ScriptRun:
         if record.places and not trainings:
             _check_no_state_in(self.directory)
         earlier = [event for event in events if event.program in ("", program) and not record.is_present(event)]
-        states = {each.number: record.absolute(each.directory) for each in only(TrainingStarted, earlier)}
+        states = [record.absolute(each.directory) for each in latest_trainings(earlier)]
 
         has_begun = any(map(record.is_present, trainings))
         # Another program of the command, such as one that prepares the data, must not release the files.
         is_other_program = bool(trainings) and not states
         may_resume = number and not has_begun and not is_other_program and self._argv[0] != "seamark._program"
         self._held = HeldFiles(self.directory, record) if may_resume else None
-        self._take_over_files(earlier, states.values(), is_in_memory=is_in_memory)
+        self._take_over_files(earlier, states, is_in_memory=is_in_memory)
 
         self.travel = None
         if number and os.environ.get(CHECKPOINT_DIR):
             self.travel = Travel(record, area, number, self._argv)
             if any(note.name == TRAVELS for note in only(Note, earlier)):
                 with self._restoring_outputs():
-                    self.travel.restore(self.directory, [states[each] for each in sorted(states)], earlier)
+                    self.travel.restore(self.directory, states, earlier)
         inherited = self._inherit(events, number) if number else []
-        if self.parent and not is_in_memory and not any(map(directory.saved_at, states.values())):
+        if self.parent and not is_in_memory and not any(map(directory.saved_at, states)):
             self._restore_outputs_of(self.parent)
 
         seeds = (each.seed for each in (*trainings, *only(TrainingStarted, inherited)) if each.seed)

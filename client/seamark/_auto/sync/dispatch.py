@@ -17,7 +17,7 @@ import msgspec
 from seamark._auto.sync import courier, disks, lists
 from seamark._auto.sync.of_run import Travel
 from seamark._auto.sync.sending import Sender
-from seamark._base.environment import MEMORY_FD, VERIFY_RUN, WORKER
+from seamark._base.environment import MEMORY_FD, for_helper
 from seamark._base.shown_paths import shown_path
 from seamark._engine.training_run import TrainingRun
 from seamark._objects.bucket import SIGNALS, has_input
@@ -150,7 +150,7 @@ def _start_courier(travel: Travel) -> socket.socket:
     # The script may have set a default timeout.
     own.settimeout(None)
     other.settimeout(None)
-    environ = {name: value for name, value in os.environ.items() if name not in (WORKER, VERIFY_RUN)}
+    environ = for_helper(os.environ)
     with other:
         pid = os.posix_spawn(
             sys.executable,

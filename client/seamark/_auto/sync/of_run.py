@@ -125,7 +125,7 @@ class Travel:
             named = [os.path.abspath(word) for word in words if word and "\0" not in word]
             order.directory = directory
             host, hosts = own_place(os.environ)
-            ranks = _ranks_of_host() if hosts > 1 else None
+            ranks = launched.ranks_of_host(int(os.environ.get("RANK", "0"))) if hosts > 1 else None
             whereabouts = FileWhereabouts(self._record, earlier, order, host, ranks)
             # Only a script of a command can be left out. Any other resumes from a state.
             has_ended = finished.has_ended(earlier) and launched.is_below_launcher()
@@ -235,11 +235,6 @@ class Travel:
         with contextlib.suppress(ValueError):
             return os.path.realpath(os.path.join(self._record.roots["."], os.path.expanduser(path)))
         return path
-
-
-def _ranks_of_host() -> range:
-    first = int(os.environ.get("RANK", 0)) - int(os.environ.get("LOCAL_RANK", 0))
-    return range(first, first + int(os.environ.get("LOCAL_WORLD_SIZE", 1)))
 
 
 def knowledge_in(earlier: list[Event], record: RunRecord) -> FileKnowledge:

@@ -14,7 +14,7 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
-from seamark._base.environment import MEMORY_FD, SAVE_PERIODS, VERIFY_RUN, WORKER
+from seamark._base.environment import MEMORY_FD, SAVE_PERIODS, for_helper
 from seamark._base.free_memory import free_bytes, total_bytes
 from seamark._base.job_settings import SAVE_TIMEOUT, SNAPSHOT_MEGABYTES
 from seamark._base.oom_kills import oom_kills
@@ -160,7 +160,7 @@ def give_way_after_kill(memory: HostMemory | None = None) -> None:
 def _save_snapshots(descriptor: int, is_cancelled: Callable[[], bool]) -> None:
     """Writes an emergency checkpoint in another process, because a bucket's client leaves threads and variables."""
     end = time.monotonic() + SAVE_PERIODS * SAVE_TIMEOUT.read_or_default(os.environ)
-    environ = {name: value for name, value in os.environ.items() if name not in (WORKER, VERIFY_RUN)}
+    environ = for_helper(os.environ)
     command = [sys.executable, "-P", "-m", "seamark._storage.last_save", "--alone"]
     with contextlib.suppress(OSError, subprocess.TimeoutExpired):
         environ[MEMORY_FD] = str(descriptor)

@@ -181,6 +181,12 @@ def leave_out_set(number: int) -> None:
         continue_from(msgspec.structs.replace(rank_sets(), number=number))
 
 
+def ranks_of_host(rank: int) -> range:
+    """Returns the ranks of this host, given that of this process."""
+    first = rank - int(os.environ.get("LOCAL_RANK", "0"))
+    return range(first, first + int(os.environ.get("LOCAL_WORLD_SIZE", "1")))
+
+
 def has_launched_ranks() -> bool:
     """Returns whether a descendant of this worker has started a run."""
     known = rank_sets()

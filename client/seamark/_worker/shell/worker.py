@@ -13,7 +13,7 @@ import time
 from collections.abc import Mapping
 
 from seamark._base import marks
-from seamark._base.environment import ADDRESS, GENERATION, JOB, LOOPS_DIRECTORY, SHELL, VERIFY_RUN, WORKER
+from seamark._base.environment import ADDRESS, GENERATION, JOB, LOOPS_DIRECTORY, SHELL, for_helper
 from seamark._base.proc import catches
 from seamark._protocol.messages import RankLaunched
 from seamark._worker.connection.notices import hand_over
@@ -58,7 +58,8 @@ def run_shell(command: list[str], environ: Mapping[str, str]) -> int:
 
 def _continued_holder(address: str, arrived: WorkerArrived) -> HolderLink | None:
     """Returns the holder of the last worker's shell if the shells of all hosts can go on."""
-    holder, number = None, 0
+    holder = None
+    number = 0
     with contextlib.suppress(OSError):
         holder = HolderLink.connect(address)
         number = holder.ask(arrived)
@@ -90,7 +91,8 @@ def _new_holder(address: str, arrived: WorkerArrived, mark: int) -> HolderLink:
         listener.bind(f"\0{address}")
         listener.listen(socket.SOMAXCONN)
         command = [sys.executable, "-P", "-m", "seamark._worker.shell.holder", str(listener.fileno())]
-        environ = {name: value for name, value in os.environ.items() if name not in (WORKER, VERIFY_RUN, SHELL)}
+        environ = for_helper(os.environ)
+        environ.pop(SHELL, None)
         process = subprocess.Popen(command, env=environ, pass_fds=[listener.fileno()], start_new_session=True)
     marks.put_mark(process.pid, mark)
     # It outlives this process, so `subprocess` need not warn that it still runs.
