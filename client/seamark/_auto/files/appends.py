@@ -72,8 +72,9 @@ class Appends:
             slot = self._new_slot()
             rank = self._record.rank
             self._ranks.add(rank)
-            appended = AppendedRange(self.key_of(path), os.getpid(), at or now, 0, 0, rank, self.attempt, self.boot)
-            appended = appended._replace(start=offset)
+            appended = AppendedRange(
+                self.key_of(path), os.getpid(), at or now, rank=rank, attempt=self.attempt, boot=self.boot, start=offset
+            )
         appended = appended.extended(data, at or now)
         self._growing[path] = slot, appended
         self._store(slot, _packed(appended, now))
@@ -194,7 +195,9 @@ class Appends:
             return
         self._has_tried_disk = True
         # A fork must not connect to a bucket.
-        for place in self._record.local_places if os.path.isdir(self._record.places[0]) else ():
+        if not os.path.isdir(self._record.places[0]):
+            return
+        for place in self._record.local_places:
             with contextlib.suppress(OSError):
                 self._disk = os.open(f"{place}/{PREFIX}{self._record.host}", os.O_RDWR | os.O_CREAT, 0o666)
                 # Another rank may change its own slots meanwhile.

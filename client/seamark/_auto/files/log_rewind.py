@@ -29,9 +29,14 @@ class LogRewind:
     """Decides where each of the `Logs` is cut. An I/O error in doing so never stops training."""
 
     def __init__(self, logs: Logs, record: RunRecord, journal: Journal, aside: Aside, parent: ParentFiles) -> None:
-        self._logs, self._record, self._journal = logs, record, journal
-        self._aside, self._parent = aside, parent
-        self._appends, self._copies, self._cutter = logs.appends, logs.copies, logs.cutter
+        self._logs = logs
+        self._record = record
+        self._journal = journal
+        self._aside = aside
+        self._parent = parent
+        self._appends = logs.appends
+        self._copies = logs.copies
+        self._cutter = logs.cutter
         self._after_earlier_loop: dict[str, tuple[LogPoint, LogPoint]] = {}
         """For each log, the points at which a loop has ended first and last."""
         self.named_as_lost: list[str] = []

@@ -31,7 +31,9 @@ class LogWrites:
         note_line: Callable[[str, int, bytes], int],
         note_lent: Callable[[str], None],
     ) -> None:
-        self._record, self._appends, self._note_line = record, appends, note_line
+        self._record = record
+        self._appends = appends
+        self._note_line = note_line
         self._followed: weakref.WeakSet[Any] = weakref.WeakSet()
         self.forked = ForkedLogs()
         self.lent = LentLogs(appends, note_lent)
@@ -55,8 +57,10 @@ class LogWrites:
         if raw in self._followed:
             return True
         self._followed.add(raw)
+        descriptor = raw.fileno()
+        pid = None if is_of_fork else os.getpid()
         # A strong reference would be a cycle, which keeps the file open after the script has dropped it.
-        descriptor, weak, pid = raw.fileno(), weakref.ref(raw), None if is_of_fork else os.getpid()
+        weak = weakref.ref(raw)
 
         def write_through(data: bytes) -> int:
             return io.FileIO.write(file, data) if (file := weak()) else os.write(descriptor, data)

@@ -58,7 +58,9 @@ class Logs:
         self._aside, self._parent = aside, parent
         self._of_parent: dict[str, int] = {}
         """The sizes to which the parent's logs are cut if the script writes to them."""
-        self._record, self._journal, self.note_write = record, journal, note_write
+        self._record = record
+        self._journal = journal
+        self.note_write = note_write
         self.appends = Appends(record)
         self.copies = LogCopies(record, journal, aside)
         self.cutter = LogCutter(record, self.appends, aside, self.copies, self.is_made_by_run)
@@ -66,13 +68,19 @@ class Logs:
         self.first_lines: dict[str, tuple[bytes, LogPoint]] = {}
         """The line that each possible marker has got after the point from which the run has resumed."""
         self._open: weakref.WeakValueDictionary[str, Any] = weakref.WeakValueDictionary()
-        self.truncated, self.appended, self.new = set[str](), set[str](), set[str]()
-        """The files that this process has opened with "w", opened with "a", and made."""
-        self._marked, self._changed = set[str](), set[str]()
+        self.truncated = set[str]()
+        """The files that this process has opened with "w"."""
+        self.appended = set[str]()
+        """The files that it has opened with "a"."""
+        self.new = set[str]()
+        """The files that it has made."""
+        self._marked = set[str]()
+        self._changed = set[str]()
         self._with_first_line = set[str]()
         """The files that become logs at the next snapshot."""
         self.known_sizes: dict[str, int] = {}
         self.known_ends: dict[str, int] = {}
+        """The checksum of each log's end, at its size in `known_sizes`."""
         self.spared: dict[str, int] = {}
         """The size of each file before the code that runs again has opened it."""
 
@@ -96,7 +104,8 @@ class Logs:
         if not is_regular:
             return
         self._open[path] = file
-        self.new.update([path] * is_new)
+        if is_new:
+            self.new.add(path)
         (self.appended if "a" in mode else self.truncated).add(path)
         if "a" not in mode:
             self.appends.end_range(path)
@@ -234,7 +243,9 @@ class Logs:
 
     def continue_open_logs_of_parent(self) -> None:
         """Cuts the parent's logs that the script has opened already."""
-        for path in list(self._open) if self._of_parent else ():
+        if not self._of_parent:
+            return
+        for path in list(self._open):
             self._continue_parent(path)
 
     def _continue_parent(self, opened: str) -> None:

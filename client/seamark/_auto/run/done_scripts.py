@@ -97,8 +97,10 @@ def may_leave_out(run: str, events: list[Event], record: RunRecord, argv: Sequen
 def overwritten_files(run: str, events: list[Event], record: RunRecord) -> set[str]:
     """Returns the files of a finished script in the directory ``run`` that other trainings of its command replaced."""
     changed = set(filter(os.path.isfile, _changed_files(_done_scripts(events), record)))
+    if not changed:
+        return set()
     of_others: set[str] = set()
-    for other in glob.glob(f"{glob.escape(os.environ[LOOPS_DIRECTORY])}*") if changed else ():
+    for other in glob.glob(f"{glob.escape(os.environ[LOOPS_DIRECTORY])}*"):
         with contextlib.suppress(DamagedRecord):
             if other != run and not finished.is_finished(other):
                 of_others.update(record.absolute(each.path) for each in only(Wrote, read_events(other)))

@@ -75,8 +75,9 @@ def drop_later(directory: StateDirectory, step: int, *, keeps_all: bool = False)
                 _copy_objects(directory.store, kept, folder)
             else:
                 _move_files(directory, kept, folder)
-            for pin in pins & kept if own_rank() == 0 else ():
-                directory.store.put(f"{folder}/{_pin(pin)}")
+            if own_rank() == 0:
+                for pin in pins & kept:
+                    directory.store.put(f"{folder}/{_pin(pin)}")
         barrier()
         tell_user(f"the checkpoints after step {step} have moved to {shown_path(f'{directory.path}/{folder}')}")
     if own_rank() == 0 or not directory.has_manifests:
