@@ -159,6 +159,8 @@ class Metadata(TypedDict, total=False):
     """The content of the files that training changes in place (``_auto/files/writers/updates.py``)."""
     growing_files: dict[str, int]
     """The sizes of the growing files that steps rewrite as a whole (``_auto/files/writers/rewrites.py``)."""
+    histories: list[str]
+    """Those of `growing_files` that have grown more than once."""
     position_in_the_epoch: PackedPosition | None
     """The position in the epoch of the loader whose batches drive the steps."""
     place: tuple[Any, ...]

@@ -222,15 +222,6 @@ def test_lines_that_the_run_does_not_write_again_are_kept_and_named(trial, tmp_p
     assert said(out, "has not written again", kept.name)
 
 
-def test_a_file_that_is_rewritten_from_a_lost_object_keeps_its_earlier_rows(trial, tmp_path, script):
-    step = f"rows.append(total); Path('a.json').write_text(json.dumps(rows)); {MOMENT}"
-    write(script, "rows = []", step=step)
-    killed_once(trial, out := tmp_path / "run", script, kill_at=24, variables={"SEAMARK_LEAVE_OUT": "rows"})
-    (kept,) = out.glob("a.json.before-step-*")
-    assert len(json.loads(kept.read_text())) == 8
-    assert said(out, "without its earlier content", kept.name)
-
-
 def test_a_later_job_restores_an_array_from_the_checkpoint(trial, tmp_path, script):
     write(script, OUT + "a = numpy.memmap('a.dat', float, 'w+', shape=4)", step="a[step] += total")
     assert trial(plain := tmp_path / "plain", script, resumes=False) == 0

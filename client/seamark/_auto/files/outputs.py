@@ -99,13 +99,14 @@ class Outputs:
             record, journal, position, self.aside, self.parent_files, lambda path: self.add(path, "text", is_new=False)
         )
         self.log_rewind = LogRewind(self.logs, record, journal, self.aside, self.parent_files)
-        self.writers = Writers(record, earlier, journal, position, self.aside, self.logs.has)
+        self.read_backs = ReadBacks(record, journal, position, self.aside)
+        refuse = self.read_backs.refuse_resume
+        self.writers = Writers(record, earlier, journal, position, self.aside, self.logs.has, refuse)
         self.provisional = ProvisionalFiles(record, lambda path: self.logs.has(path) or journal.is_log(path))
         self.provisional.after_take_back = self.writers.streams.put_back_earlier_parts
         self.logger_steps = LoggerSteps()
         self.seals = Seals(record)
         self.first_reads = FirstReads(record)
-        self.read_backs = ReadBacks(record, journal, position, self.aside)
         self.rerun = Rerun(0.0)
         self.written: dict[str, int] = {}
         self.own_names = set(map(os.path.basename, journal.first))

@@ -101,6 +101,11 @@ class ReadBacks:
                 raise RuntimeError(cause)
             refuse(cause, lambda: self._set_aside(path))
 
+    def refuse_resume(self, cause: str) -> None:
+        """Ends the attempt, because a file is wrong in a way that moving it aside would not mend."""
+        if refuse := self.refuse():
+            refuse(cause, lambda: False)
+
     def _is_of_earlier_steps(self, path: str) -> bool:
         return self._journal.is_changed_after(path, self._position.stage - 1) and not self._journal.is_log(path)
 

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 
 from seamark._auto.files.aside import EVENTS, Aside
 from seamark._auto.files.journal import NO_OUTPUT, OF_COMPILED_CODE, Journal, ancestors
+from seamark._auto.files.writers.arrays import MappedArrays
 from seamark._auto.files.writers.first_versions import FirstVersions
 from seamark._auto.files.writers.last_versions import LastVersions
 from seamark._auto.files.writers.open_files import mapped_for_writing, open_for_writing
@@ -40,6 +41,7 @@ class Writers:
 
     Args:
         is_log: whether this process has opened a path as a plain log.
+        refuse: ends the attempt for the given cause, unless the user accepts a difference.
     """
 
     def __init__(
@@ -50,13 +52,16 @@ class Writers:
         position: ScriptPosition,
         aside: Aside,
         is_log: Callable[[str], bool],
+        refuse: Callable[[str], None],
     ) -> None:
+        self._refuse = refuse
         self._record, self._journal, self._aside, self._is_log = record, journal, aside, is_log
         self._of_streams, self._of_updates = Writings(record, earlier, "stream"), Writings(record, earlier, "update")
         self.streams = Streams(self._of_streams, aside)
         versions = LastVersions(record, earlier)
-        self.updates = FileUpdates(self._of_updates, journal, aside, versions, FirstVersions(record, earlier))
-        self.rewrites = Rewrites(aside)
+        first, arrays = FirstVersions(record, earlier), MappedArrays(record, earlier)
+        self.updates = FileUpdates(self._of_updates, journal, aside, versions, first, arrays)
+        self.rewrites = Rewrites(aside, refuse)
         self._of_threads = set[str]()
         """The files that other threads than the one that trains have opened. They are work in progress, not streams."""
         self._made = {path for path, each in journal.first.items() if each.is_new}
@@ -162,6 +167,7 @@ class Writers:
             found["streams"] = list(map(portable, streams))
         if growing := self.rewrites.at_snapshot(held):
             found["growing_files"] = {portable(path): size for path, size in growing.items()}
+            found["histories"] = list(map(portable, self.rewrites.histories()))
         self.streams.forget_closed(held)
         return found
 
@@ -185,10 +191,12 @@ class Writers:
         held, absolute, self._resumed_from = open_for_writing(), self._record.absolute, snapshot_at or math.inf
         self.streams.resume(set(map(absolute, saved.get("streams", ()))), held)
         self.updates.resume(self._contents_in(saved), snapshot_at, held)
-        self.rewrites.resume({absolute(path): size for path, size in saved.get("growing_files", {}).items()})
+        growing = {absolute(path): size for path, size in saved.get("growing_files", {}).items()}
+        self.rewrites.resume(growing, set(map(absolute, saved.get("histories", ()))))
 
     def start_over(self) -> None:
         """Leaves the earlier files aside until the run, which has no state, has written them again."""
+        self.updates.before_start_over(self._position.stage, self._refuse)
         for piece in self._waiting():
             with contextlib.suppress(OSError):
                 self._aside.release(piece)

@@ -1,17 +1,19 @@
-"""Keeps a growing file that the script rewrites as a whole, if it lacks its earlier content after a resume.
+"""Finds a growing file that the script rewrites as a whole, if it lacks its earlier content after a resume.
 
 A script may write such a file from an object that no snapshot covers, such as the index of a shelf. The resumed script
-would then replace all earlier rows with a few new ones.
+would then replace all earlier rows with a few new ones. A *history* has grown more than once and never shrunk. If it
+loses half of its size, the resume is wrong. Any other file may have shrunk by right, so both versions are kept.
 """
 
 from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from pathlib import Path
 
-from seamark._auto.files.aside import Aside
+from seamark._auto.files.aside import Aside, fill, fill_from
+from seamark._auto.record.pieces import Piece
 from seamark._base.shown_paths import shown_path
 from seamark._worker.connection.notices import tell_user
 
@@ -21,9 +23,15 @@ IMAGES = (".png", ".jpg", ".jpeg", ".pdf", ".svg")
 
 
 class Rewrites:
-    """Follows the sizes of the files that steps open with "w"."""
+    """Follows the sizes of the files that steps open with "w".
 
-    def __init__(self, aside: Aside) -> None:
+    Args:
+        refuse: ends the attempt for the given cause, unless the user accepts a difference.
+    """
+
+    def __init__(self, aside: Aside, refuse: Callable[[str], None]) -> None:
+        self._refuse = refuse
+        self._histories = set[str]()
         self._aside, self._sizes, self._opened = aside, dict[str, int](), set[str]()
         self._growing, self._shrunk = set[str](), set[str]()
         self._expected: dict[str, int] = {}
@@ -54,8 +62,14 @@ class Rewrites:
         self._growing, self._shrunk = self._growing & self._sizes.keys(), self._shrunk & self._sizes.keys()
         return {path: self._sizes[path] for path in self._growing - self._shrunk}
 
-    def resume(self, saved: Mapping[str, int]) -> None:
+    def histories(self) -> list[str]:
+        """Returns those files of the last `at_snapshot` that have grown more than once."""
+        self._histories &= self._growing - self._shrunk
+        return sorted(self._histories)
+
+    def resume(self, saved: Mapping[str, int], histories: Collection[str]) -> None:
         """Keeps a copy of each file in ``saved``, a result of `at_snapshot`, until it is rewritten."""
+        self._histories.update(histories)
         waiting = self._aside.waiting(saved)
         # What an earlier loop has written in this process is not the resumed script's version.
         self._opened.difference_update(saved)
@@ -75,6 +89,8 @@ class Rewrites:
         with contextlib.suppress(OSError):
             size = os.path.getsize(path)
             if size > (before := self._sizes.pop(path, size)):
+                if path in self._growing:
+                    self._histories.add(path)
                 self._growing.add(path)
             elif _has_shrunk(before, size):
                 self._shrunk.add(path)
@@ -86,12 +102,24 @@ class Rewrites:
                 if not os.path.exists(path) or not _has_shrunk(expected, os.path.getsize(path)):
                     self._aside.drop(piece)
                     return
+                if path in self._histories and 2 * os.path.getsize(path) < expected:
+                    piece = self._refuse_resume(path, piece)
                 self._sizes.pop(path, None)
                 tell_user(
                     f"the resumed script has rewritten {shown_path(path)} without its earlier content, which is "
                     f"kept as {shown_path(self._aside.put_beside(piece))}. The script probably writes it from an "
                     "object that snapshots don't cover"
                 )
+
+    def _refuse_resume(self, path: str, piece: Piece) -> Piece:
+        """Ends the attempt with the earlier content in its place. If the run goes on, returns that content's piece."""
+        rewritten = Path(path).read_bytes()
+        fill_from(path, str(self._aside.file_of(piece)))
+        self._aside.drop(piece)
+        self._refuse(f"the resumed script has rewritten {shown_path(path)} without its earlier content")
+        self._aside.keep(path, Path(path), is_waiting=True)
+        fill(path, [rewritten])
+        return self._aside.waiting([path])[path]
 
 
 def _has_shrunk(before: int, now: int) -> bool:

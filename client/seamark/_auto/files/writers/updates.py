@@ -11,8 +11,9 @@ are moved aside before the script runs again, so that a replay begins without th
 from __future__ import annotations
 
 import contextlib
+import math
 import os
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
@@ -20,9 +21,12 @@ from typing import Literal
 from seamark._auto.files.aside import Aside, fill_from
 from seamark._auto.files.journal import Journal
 from seamark._auto.files.writers import databases
+from seamark._auto.files.writers.arrays import MappedArrays
 from seamark._auto.files.writers.first_versions import FirstVersions
 from seamark._auto.files.writers.last_versions import LastVersions, changed_at
+from seamark._auto.files.writers.open_files import open_for_writing
 from seamark._auto.files.writers.writings import Writings
+from seamark._auto.phases import stage_of_loop
 from seamark._auto.record.pieces import Piece
 from seamark._base.ladder import Obstacle, Rung
 from seamark._base.shown_paths import shown_path
@@ -57,8 +61,15 @@ class FileUpdates:
     """Follows the files that this process changes in place."""
 
     def __init__(
-        self, writings: Writings, journal: Journal, aside: Aside, versions: LastVersions, first: FirstVersions
+        self,
+        writings: Writings,
+        journal: Journal,
+        aside: Aside,
+        versions: LastVersions,
+        first: FirstVersions,
+        arrays: MappedArrays,
     ) -> None:
+        self._arrays = arrays
         self._first = first
         self._writings = writings
         self._journal = journal
@@ -68,6 +79,8 @@ class FileUpdates:
         self._own = {path for path, each in writings.earlier.items() if each.is_own or each.is_new}
         self._changed_at = {path: _version(path)[1] for path in writings.earlier}
         self._has_obstacle = False
+        self._copied = set[str]()
+        """The files of which a finished loop has got a copy of the latest version, for lack of the right one."""
         versions.check_earlier({path: each.is_database for path, each in writings.earlier.items()})
 
     def before_open(self, path: str, access: Access, *, is_own: bool, reopens_in: int | None) -> None:
@@ -87,6 +100,8 @@ class FileUpdates:
                 self._first.keep(path)
             file.is_reopened = True
             self._record(path, reopens_in)
+            if access == "mapped" and self._arrays.has(path):
+                self._arrays.watch(path)
         if len(self._files) > MOST_FILES:
             del self._files[next(iter(self._files))]
 
@@ -149,6 +164,8 @@ class FileUpdates:
             is_wanted = is_output and not self.is_shared(path)
             content = self._read(path, file.access) if is_wanted and file.version[0] <= room else None
             room -= len(content or b"")
+            if content is None and is_wanted and file.access == "mapped":
+                self._arrays.watch(path)
             if content is not None or (file.version[1] > trains_since and (path in held or before != file.version)):
                 found[path] = content
                 self._record(path, stage)
@@ -196,6 +213,9 @@ class FileUpdates:
                 self._restore(path, content)
             if content is not None or self._is_later(path, saved, snapshot_at) or earlier[path].stage > stage:
                 del waiting[path]
+        for path, piece in list(waiting.items()):
+            if not earlier[path].is_over and self._is_own(path) and self._give_copy(path, piece):
+                del waiting[path]
         self._give_back(waiting, held)
 
     def resume(self, saved: Mapping[str, bytes | None], snapshot_at: float, held: Collection[str]) -> None:
@@ -213,16 +233,33 @@ class FileUpdates:
             is_changed = self._changed_at[path] > snapshot_at
             if (content := saved.get(path)) is not None:
                 is_ahead = not self._restore(path, content)
+            elif self._arrays.accumulates(path):
+                is_ahead = is_changed
             elif path in held:
                 # A write to a mapping need not change the file's time, and neither does an open transaction.
                 is_ahead = path in saved or is_changed
             else:
                 is_ahead = is_changed and not earlier[path].in_setup
-            if is_ahead and self._is_own(path) and self._access_of(path) != "mapped":
+            if content is None and self._arrays.has(path):
+                self._arrays.watch(path)
+            if is_ahead and self._is_own(path) and not self._is_only_overwritten(path):
                 note_lost(f"the earlier content of {shown_path(path)}, which training changes in place")
             elif is_ahead:
                 ahead.append(path)
         self._name_ahead(ahead)
+
+    def before_start_over(self, stage: int, refuse: Callable[[str], None]) -> None:
+        """Settles the copies that finished loops have got, because the loop ``stage`` begins again.
+
+        ``refuse`` is given the cause if a file has steps of this loop, which no replay of the earlier ones took out.
+        """
+        starts = (each.at for each in self._journal.trainings if stage_of_loop(each.number) == stage)
+        began_at = min(starts, default=math.inf) + RECORD_PRECISION
+        waiting = self._aside.waiting(self._copied)
+        for path in waiting:
+            if self._changed_at[path] > began_at and not self._is_only_overwritten(path):
+                refuse(f"no snapshot has the earlier content of {shown_path(path)}, which training changes in place")
+        self._give_back(waiting, open_for_writing())
 
     def start_over(self, stage: int) -> None:
         """Names the files that keep the steps of the loop ``stage``, although that begins again."""
@@ -253,6 +290,19 @@ class FileUpdates:
         if parts:
             tell_user(f"the resume can't continue some files, so their earlier parts are kept as {some(parts, ', ')}")
 
+    def _give_copy(self, path: str, piece: Piece) -> bool:
+        """Gives a file the content of its piece, which goes on waiting. Returns whether the disk has room for that."""
+        kept = self._aside.file_of(piece)
+        try:
+            self._changed_at[path] = kept.stat().st_mtime
+            os.makedirs(os.path.dirname(path), exist_ok=True)
+            with self._versions.writing(path):
+                self._fill(path, kept)
+        except OSError:
+            return False
+        self._copied.add(path)
+        return True
+
     def _with_first_versions(self, saved: Mapping[str, bytes | None], snapshot_at: float) -> dict[str, bytes | None]:
         """Adds the files that were written before a snapshot, and first reopened after it."""
         first_at = self._writings.first_at
@@ -265,6 +315,11 @@ class FileUpdates:
 
     def _is_own(self, path: str) -> bool:
         return path in self._own and not self.is_shared(path)
+
+    def _is_only_overwritten(self, path: str) -> bool:
+        """Whether a file is an array whose steps, if they are repeated, write the same values again."""
+        is_array = self._access_of(path) == "mapped" or self._arrays.has(path)
+        return is_array and not self._arrays.accumulates(path)
 
     def _is_followed(self, path: str) -> bool:
         return path in self._files or path in self._writings.earlier
@@ -296,7 +351,7 @@ class FileUpdates:
         )
 
     def _note_obstacle(self, path: str) -> None:
-        """Notes a file that snapshots lack. The repeated steps often write the same bytes to a mapping again."""
+        """Notes a file that snapshots lack. That is no certain loss, because no step may follow the snapshot."""
         if not self._has_obstacle:
             self._has_obstacle = True
             note_obstacle(_obstacle_of(path))
@@ -308,14 +363,16 @@ class FileUpdates:
         self._aside.remove(path, is_waiting=True, rank=rank)
 
     def _refill(self, path: str, piece: Piece) -> None:
-        kept = self._aside.file_of(piece)
+        self._fill(path, self._aside.file_of(piece))
+        self._aside.drop(piece)
+
+    def _fill(self, path: str, kept: Path) -> None:
         if self._writings.earlier[path].is_database:
             databases.fill(path, kept)
-        elif kept.stat().st_size < os.path.getsize(path):
+        elif path in open_for_writing() and kept.stat().st_size < os.path.getsize(path):
             raise OSError("a shorter file would break the mapping")
         else:
             fill_from(path, str(kept))
-        self._aside.drop(piece)
 
     def _restore(self, path: str, content: bytes) -> bool:
         """Returns whether the file has ``content`` afterwards."""
