@@ -77,3 +77,7 @@ def unlock_all() -> None:
     """Releases this process's locks on checkpoint directories."""
     while _locked:
         _locked.popitem()[1].close()
+
+
+# A fork shares the locks, and a loader's worker outlives a killed rank. Closing its copies leaves the rank's in force.
+os.register_at_fork(after_in_child=unlock_all)
