@@ -18,7 +18,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
-from seamark._auto.files.ranges import HEAD_BYTES, AppendedRange
+from seamark._auto.files.ranges import HEAD_BYTES, AppendedRange, ByteSpan
 from seamark._auto.record.events import RunRecord
 from seamark._auto.record.names import checksum
 from seamark._migrations.tails import Tail, stored_tails, tail_in
@@ -31,7 +31,7 @@ COUNT = struct.Struct("<Q")
 SLOTS = 1 << 18
 """The size of a table. Ranks that take turns need a slot for each write, and then reuse the oldest ones."""
 MOST_EXPORTED = 4_096
-LENT = " is lent"
+LENT, AWAITED = " is lent", " is awaited"
 
 
 class Appends:
@@ -102,6 +102,11 @@ class Appends:
         """Records that a subprocess writes to a file, whose last lines may so have no range after a kill."""
         self.store_value(path + LENT, b"1")
 
+    def note_awaited(self, path: str, *, is_awaited: bool) -> None:
+        """Records whether this process waits for a program, whose lines in a file get their range only afterwards."""
+        if is_awaited or path + AWAITED in self._growing:
+            self.store_value(path + AWAITED, b"%d" % is_awaited)
+
     def end_of(self, path: str) -> int | None:
         """Returns the offset behind this process's last write to a file, or None after `end_range`."""
         _, appended = self._growing.get(path) or (0, None)
@@ -156,8 +161,18 @@ class Appends:
         return _newest(_unpacked(b"".join(self._known.get(self.key_of(path), ()))))
 
     def was_lent(self, path: str) -> bool:
-        """Whether any attempt has called `note_lent`."""
-        return bool(self.of(path + LENT))
+        """Whether any attempt has called `note_lent`, or has ended while it waited for a program."""
+        return bool(self.of(path + LENT)) or any(each.head == b"1" for each in self.of(path + AWAITED))
+
+    def unclaimed(self, path: str, span: ByteSpan) -> list[ByteSpan]:
+        """Returns the parts of a span of a file that are in none of the latest ranges of this attempt on this host."""
+        key, found, start = self.key_of(path), [], span.start
+        slots = SLOT.iter_unpack(self._in_memory(last=MOST_EXPORTED))
+        ranges = _newest(AppendedRange(*fields) for fields in slots if fields[0] == key)
+        for at, size in sorted((each.offset, each.size) for each in ranges if each.attempt == self.attempt):
+            found.append(ByteSpan(start, min(at, span.end)))
+            start = max(start, at + size)
+        return [each for each in (*found, ByteSpan(start, span.end)) if each.start < each.end]
 
     def _read(self) -> dict[int, list[bytes]]:
         """Returns the slots of all tables by their ``file``."""

@@ -1,7 +1,7 @@
 """Follows the lines that the children of a rank append to its logs. They are the run's, like those of the rank.
 
 A fork records its own writes. Another program does not, so the rank claims what arrives through a descriptor that it
-has given to ``subprocess``.
+has given to ``subprocess``. ``hooks/programs.py`` and ``hooks/workers.py`` cover the children that open a log.
 """
 
 from __future__ import annotations
@@ -17,16 +17,35 @@ from typing import Any
 
 from seamark._auto.files.appends import Appends
 from seamark._auto.files.aside import BLOCK
+from seamark._base.system_calls import memfd_create
 
 BOARD_BYTES = 1 << 14
 OF_LOADER, OF_OTHER_FORK = b"L", b"F"
 
 
 class ForkedLogs:
-    """The logs to which forks have appended. They name them on a board in the memory that they share with the rank."""
+    """The logs to which forks have appended. They name them on a board in the memory that they share with the rank.
 
-    def __init__(self) -> None:
-        self._board = mmap.mmap(-1, BOARD_BYTES)
+    Args:
+        path: in a spawned worker, the result of its rank's `share`.
+    """
+
+    def __init__(self, path: str = "") -> None:
+        self._path = path
+        self._of_spawned: ForkedLogs | None = None
+        if path:
+            with io.FileIO(path, "r+") as file:
+                self._board = mmap.mmap(file.fileno(), BOARD_BYTES)
+        else:
+            self._board = mmap.mmap(-1, BOARD_BYTES)
+
+    def share(self) -> str:
+        """Returns the path of a second board, for workers that inherit no memory."""
+        if self._of_spawned is None:
+            descriptor = memfd_create("seamark-logs")
+            os.ftruncate(descriptor, BOARD_BYTES)
+            self._of_spawned = ForkedLogs(f"/proc/{os.getpid()}/fd/{descriptor}")
+        return self._of_spawned._path
 
     def add(self, path: str) -> None:
         """Notes a write of this fork. If another one overwrites the entry, the next write adds it again."""
@@ -39,11 +58,14 @@ class ForkedLogs:
     def paths(self) -> dict[str, bool]:
         """Returns each log since the last `clear`, and whether a loader's worker has written to it."""
         entries = sorted(self._board[: self._end()].split(b"\0")[:-1])
-        return {os.fsdecode(entry[1:]): entry.startswith(OF_LOADER) for entry in entries}
+        found = {os.fsdecode(entry[1:]): entry.startswith(OF_LOADER) for entry in entries}
+        return found | (self._of_spawned.paths() if self._of_spawned else {})
 
     def clear(self) -> None:
         """Forgets the writes so far."""
         self._board[0] = 0
+        if self._of_spawned:
+            self._of_spawned.clear()
 
     def _end(self) -> int:
         return self._board.find(b"\0\0", 0) + 1 if self._board[0] else 0

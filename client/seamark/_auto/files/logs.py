@@ -24,7 +24,7 @@ from seamark._auto.files.journal import Journal
 from seamark._auto.files.log_copies import LogCopies, parsed
 from seamark._auto.files.log_writes import LogWrites
 from seamark._auto.files.parent_files import ParentFiles
-from seamark._auto.files.ranges import LogPoint, shape_of
+from seamark._auto.files.ranges import ByteSpan, LogPoint, shape_of
 from seamark._auto.phases import IN_LOOP, REPLAY, ScriptPosition
 from seamark._auto.record.events import Marked, RunRecord
 from seamark._base.ladder import Obstacle, Rung
@@ -123,6 +123,43 @@ class Logs:
         """Records the writes to a text file that a fork has just opened with "a"."""
         if os.path.isfile(path):
             self.writes.follow(path, file, is_of_fork=True)
+
+    def logs_for_programs(self) -> set[str]:
+        """Returns the logs that the run has made, to which a program may append although its command names none."""
+        logs = self.appended | self._marked | self._journal.marks["log"] | self._journal.marks["table"]
+        return {path for path in logs - self._journal.marks["events"] if path in self.new or self.is_made_by_run(path)}
+
+    def may_gain_from_program(self, path: str) -> bool:
+        """Whether a program's lines in a file would need ranges, and this process has room to follow it."""
+        if path in self.writes.lent.paths:
+            return False
+        if path in self.appended:
+            return True
+        file = self._open.get(path)
+        return len(self.appended) < MOST_FILES and (file is None or getattr(file, "closed", False))
+
+    def add_lines_of_program(self, path: str, size: int | None, spans: list[ByteSpan]) -> None:
+        """Records the ``spans`` that a program has appended to a file of ``size`` bytes, or to an absent one."""
+        if path in self.truncated and path not in self.spared and not self._is_log(path):
+            # The lines with which the script has begun the file have no ranges so far.
+            spans = self.appends.unclaimed(path, ByteSpan(0, spans[-1].end))
+        self.new.update([path] * (size is None))
+        self.appended.add(path)
+        self._changed.add(path)
+        if path in self.truncated:
+            self._mark(path, "log")
+        elif path.endswith(NO_MARKERS):
+            self._mark(path, "table")
+        with io.FileIO(path) as file:
+            end = os.path.getsize(path)
+            self._note_line(path, size or 0, os.pread(file.fileno(), BLOCK, size or 0))
+            # That may have taken an earlier line out.
+            moved = max(end - os.path.getsize(path), 0)
+            for start, end in spans:
+                for at in range(start, end, BLOCK):
+                    self.appends.before_write(
+                        path, at - moved, os.pread(file.fileno(), min(BLOCK, end - at), at - moved)
+                    )
 
     def before_leaving(self, path: str) -> None:
         """Notes that the script removes, renames or replaces a file. A log then lacks its earlier lines by right."""

@@ -37,6 +37,11 @@ def respelled(real: str, links: Mapping[str, str] = _links) -> str:
     return real
 
 
+def known_links() -> dict[str, str]:
+    """Returns the ``links`` with which another process can call `respelled`."""
+    return dict(_links)
+
+
 def learn_from_write(given: str, record: RunRecord, *, follows: bool = True) -> None:
     """Learns the user's symlinks in a path that the script is about to write."""
     absolute = os.path.abspath(given)

@@ -2,6 +2,8 @@
 
 file_hooks    Python's and torch's file functions
 native_hooks  SQLite, h5py and Parquet
+programs      the lines that a program appends while the script waits for it
+workers       the lines of spawned workers, and of those from a fork server
 own_saves     removes Seamark's checkpoints if the script's own save needs their room
 loggers       resumes Weights & Biases, MLflow and TensorBoard runs
 """

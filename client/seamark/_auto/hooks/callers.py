@@ -71,6 +71,17 @@ def path_of_fork(run: ScriptRun, given: Any) -> str:
     return "" if _unwatched_caller(sys._getframe(2)) else _path_of(run, given, follows=True, writes=False)
 
 
+def path_of_worker(given: Any) -> str:
+    """Like `path_of_fork`, in a process that has not inherited the run."""
+    caller = sys._getframe()
+    while caller.f_back and caller.f_globals.get("__package__") == __package__:
+        caller = caller.f_back
+    if _unwatched_caller(caller):
+        return ""
+    path = spelling.spelled(os.fsdecode(given))
+    return "" if NO_OUTPUT.search(path) else path
+
+
 def note_unwatched(run: ScriptRun, given: Any, sighting: Sighting = "opened") -> None:
     """Adds a path to the write log although the run does not watch the call, as in a tracker or a loader's worker.
 

@@ -22,7 +22,7 @@ from seamark._auto.files.classifying import decide
 from seamark._auto.files.journal import Journal
 from seamark._auto.files.outputs import Outputs
 from seamark._auto.files.policy import Action, FileKind, Operation, action_for
-from seamark._auto.hooks import own_saves
+from seamark._auto.hooks import own_saves, workers
 from seamark._auto.hooks.callers import TRACKERS, note_unwatched, path_of_fork, path_of_script
 from seamark._auto.phases import IN_LOOP, NEW_LOOP, REPLAY
 from seamark._auto.record.events import Kind
@@ -227,6 +227,8 @@ def _configuration_to_read(run: ScriptRun, path: str) -> str:
 
 def _open(run: ScriptRun, original: Original, file: Any, mode: Any = "r", *more: Any, **named: Any) -> Any:
     outputs = run.outputs
+    if not run.trainings:
+        original = workers.following_appends(original)
     caller = sys._getframe(1).f_globals.get("__name__")
     if caller == "numpy._core.memmap":
         if "+" in mode and (path := path_of_script(run, file, writes=True)):

@@ -15,7 +15,7 @@ import sys
 
 from seamark._auto.adapters.attaching import attach
 from seamark._auto.adapters.found_trainings import tell_that_nothing_is_found
-from seamark._auto.hooks import compiling, file_hooks, loggers, native_hooks
+from seamark._auto.hooks import compiling, file_hooks, loggers, native_hooks, programs, workers
 from seamark._auto.install.script import watch_processes
 from seamark._auto.install.seeding import seed_as_at_first, watch_new_generators
 from seamark._auto.loops import importing, loop_hooks
@@ -52,6 +52,7 @@ def install_hooks() -> None:
     AfterImport("torch", loop_hooks.watch_torch).install()
     AfterImport("numpy.random", watch_new_generators).install()
     AfterImport("multiprocessing.process", watch_processes).install()
+    AfterImport("multiprocessing.spawn", workers.watch_spawns).install()
     AfterImport("safetensors.torch", _watch_safetensors).install()
     AfterImport("safetensors.numpy", _watch_safetensors_of_numpy).install()
     # DeepSpeed may be preloaded while torch is still hidden.
@@ -59,6 +60,7 @@ def install_hooks() -> None:
     compiling.install()
     loggers.install()
     native_hooks.install()
+    programs.install()
     script_handlers.install()
     atexit.register(_at_exit, os.getpid())
 
