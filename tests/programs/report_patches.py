@@ -13,7 +13,7 @@ import re
 import signal
 import sys
 from pathlib import Path
-from types import FunctionType, MethodType, ModuleType
+from types import FunctionType, MethodType, ModuleType, WrapperDescriptorType
 
 import cloudpickle
 import dill
@@ -73,7 +73,8 @@ def looks_of(owner, name):
         "name": getattr(function, "__name__", None),
         "doc": re.sub(r"0x\w+", "", function.__doc__ or ""),
         "signature": attempt(lambda: [(p.name, p.kind) for p in inspect.signature(function).parameters.values()]),
-        "binds": getattr(holder.function, "__self__", None) is holder,
+        # A special method of a compiled class binds too, but raises an error for an object of another class.
+        "binds": type(function) is WrapperDescriptorType or getattr(holder.function, "__self__", None) is holder,
         "pickles": {module.__name__: attempt(module.dumps, function) for module in (pickle, dill, cloudpickle)},
     }
 

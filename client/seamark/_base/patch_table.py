@@ -19,6 +19,7 @@ class When(StrEnum):
     AUTO = "`--auto-resume`"
     RESUME = "`--auto-resume`, when resuming"
     CHILD = "`--auto-resume`, in child processes"
+    LARGE_ARRAY = "`--auto-resume`, with an `np.memmap` that snapshots lack"
     COMPILE_CACHE = "`--keep-compile-cache`"
     SNAPSHOTS = "`--auto-resume` and `track`"
     LOADER = "`--auto-resume` and `track`, in loader workers"
@@ -95,7 +96,7 @@ PERMANENT = (
     Patch("sqlite3.connect h5py.File.__init__ h5py.File.close pyarrow.parquet.core.ParquetWriter.__init__",
           "_auto/hooks/native_hooks.py", When.AUTO,
           "Find the databases, HDF5 files and Parquet files that the script changes or rewrites."),
-    Patch("numpy.memmap.{__getitem__,__setitem__,__array_wrap__}", "_auto/files/writers/arrays.py", When.AUTO,
+    Patch("numpy.memmap.{__getitem__,__setitem__,__array_wrap__}", "_auto/files/writers/arrays.py", When.LARGE_ARRAY,
           "Find out whether steps add to an array that is too large for snapshots."),
     Patch("torch._dynamo.callback.CompilationCallbackHandler.{run_start_callbacks,run_end_callbacks} "
           "triton.runtime.cache.FileCacheManager.__init__", "_torch/compilers.py", When.COMPILE_CACHE,
