@@ -51,7 +51,8 @@ class Verdict(NamedTuple):
     """How a trial has ended.
 
     It passes as "same" if it equals plain Python, as "refused" if it does so after a job has rightly refused another
-    experiment, and as "stopped" if a job has stopped for a true reason and kept its state.
+    experiment, and as "stopped" if a job has stopped for a true reason and kept its state. It passes as
+    "repeated output" if only a shell's transcript differs, by lines that the script has really printed twice.
     """
 
     kind: str = "same"
@@ -59,7 +60,7 @@ class Verdict(NamedTuple):
 
     @property
     def is_failure(self) -> bool:
-        return self.kind not in ("same", "refused", "stopped")
+        return self.kind not in ("same", "refused", "stopped", "repeated output")
 
 
 class Outcome(NamedTuple):
