@@ -104,6 +104,11 @@ class TrainerRecord(LoopRecord):
             )
 
     @property
+    def is_repeated(self) -> bool:
+        """Whether an earlier attempt has begun this same training, which is then repeated even without a state."""
+        return False
+
+    @property
     def how_to_restart(self) -> str:
         """The clause that says how to discard the state that an earlier job has left."""
         return f"to start again, remove {self.directory}"

@@ -313,6 +313,13 @@ class RecordedTraining(TrainerRecord):
         return self._script.directory
 
     @property
+    def is_repeated(self) -> bool:
+        """Whether an earlier attempt has begun this same training, which is then repeated even without a state."""
+        script = self._script
+        is_own = self._saved is not None and not script.parent
+        return is_own and not script.outputs.script_resumes_itself and not script.edits.has_any
+
+    @property
     def how_to_restart(self) -> str:
         """The clause that says how to discard the state that an earlier job has left."""
         place = self._script.directory if self._event.loop[0] else self.directory

@@ -53,8 +53,12 @@ class Files:
 
     def __init__(self, trainer: Any, adapter: TrainerAdapter, *, continues: bool) -> None:
         assert adapter.recorded is not None
-        self._trainer, self._recorded, self._continues = trainer, adapter.recorded, continues
+        self._trainer = trainer
+        self._recorded = adapter.recorded
         self._note = f"lightning {adapter.run.training.number}"
+        # A job that was killed before this training's first checkpoint has left its files, but no state.
+        continues = continues or (self._recorded.is_repeated and self._note in self._recorded.notes)
+        self._continues = continues
         earlier = self._read(adapter.directory) if continues and own_rank() == 0 else {}
         if adapter.run.call.restarts and not continues:
             # The loggers have made their directories before the attempt failed in its setup.
