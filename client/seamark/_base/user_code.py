@@ -89,6 +89,16 @@ def calling_packages() -> dict[str, str]:
     return {path.rpartition("-packages/")[2]: path for path in paths if package_of(path) not in others}
 
 
+def is_called_by_script() -> bool:
+    """Whether the script's code is nearer to the top of this thread's stack than any framework's."""
+    for frame, _ in traceback.walk_stack(sys._getframe()):
+        if str(frame.f_globals.get("__name__")).partition(".")[0] in FRAMEWORKS:
+            return False
+        if is_training_file(frame.f_code.co_filename):
+            return True
+    return False
+
+
 def _is_ignored(path: str) -> bool:
     ignored = (*LIBRARIES_IN_CHECKOUTS, *IGNORED_FILES.read())
     return any(fnmatch.fnmatchcase(path, f"*/{pattern}") or path == pattern for pattern in ignored)

@@ -6,7 +6,7 @@ import os
 from collections.abc import Callable, Collection, Iterable
 
 from seamark._auto.files.journal import Journal, ancestors
-from seamark._auto.phases import REPLAY, RunPhase, ScriptPosition
+from seamark._auto.phases import REPEATED_CODE, REPLAY, RunPhase, ScriptPosition
 from seamark._auto.record import names
 from seamark._auto.record.events import RESUMED, Marked, Note, RunRecord, only
 
@@ -59,7 +59,7 @@ class HiddenOutputs:
         """Whether the script, which is looking for ``path``, must not find it."""
         if path in self.paths:
             self.follow_others([path])
-            self._looked_for |= self.paths & {path}
+            self._note_search(self.paths & {path})
         return path in self.paths
 
     def in_listing(self, directory: str, entries: list[str]) -> set[str]:
@@ -72,9 +72,14 @@ class HiddenOutputs:
         # A script that counts the entries would choose the number of a later job.
         if made and self._position.phase in REPLAY and self._has_folder_of_later_job(directory, entries):
             paths -= made
-        self._looked_for |= paths
+        self._note_search(paths)
         own = {name for name in entries if name.startswith(names.DIRECTORY)} if self.paths else set()
         return own | set(map(os.path.basename, paths))
+
+    def _note_search(self, paths: set[str]) -> None:
+        # A step that lists a folder is not looking for a checkpoint to resume from.
+        if self._position.phase in REPEATED_CODE:
+            self._looked_for |= paths
 
     def _has_folder_of_later_job(self, directory: str, entries: list[str]) -> bool:
         journal = self._journal

@@ -37,6 +37,7 @@ from seamark._auto.record.events import Event, Kind, Marked, Note, RunRecord, Wr
 from seamark._auto.record.parent import Parent
 from seamark._base import script_files
 from seamark._base.shown_paths import shown_path
+from seamark._base.user_code import is_called_by_script
 from seamark._worker.connection.notices import log_only, some, tell_user
 from seamark._worker.user_stops import is_job_interrupted
 
@@ -164,8 +165,10 @@ class Outputs:
         """Prepares for the steps after the snapshot ``saved`` of a loop that has ended before the failure."""
         self.writers.after_earlier_loop(saved)
         self._rotation.skip_steps(saved.get("written_again", {}))
-        if is_custom_loop:
-            self._hide_later_files(saved, saved.get("taken_at", 0.0), is_custom_loop=True)
+        if saved:
+            self._hide_later_files(saved, saved.get("taken_at", 0.0), is_custom_loop=is_custom_loop)
+        else:
+            self.hide_files_of_steps(is_custom_loop=is_custom_loop)
 
     def end_loop(self) -> None:
         """Records where the logs are after a training loop, or recalls that. The next loop may have to begin there."""
@@ -259,8 +262,8 @@ class Outputs:
             later = {path for path in later if first[path].stage >= self.position.stage}
         if not is_custom_loop:
             # A trainer decides by itself which of its checkpoints and tables it writes again.
-            plain = (path for path in later if first[path].kind in ("text", "binary") and not path.endswith(".csv"))
-            later = {path for path in plain if later.isdisjoint(ancestors(path))}
+            of_trainer = {path for path in later if _may_be_of_trainer(first[path])}
+            later = {path for path in later if of_trainer.isdisjoint((path, *ancestors(path)))}
         self.hidden.hide(later | carried, markers)
 
     def start_over(self, *, is_protected: bool, is_custom_loop: bool) -> None:
@@ -284,7 +287,7 @@ class Outputs:
                 "that is complete, with the RNG state, the result differs from that of an undisturbed run"
             )
 
-    def hide_files_of_steps(self, *, is_custom_loop: bool = True) -> None:
+    def hide_files_of_steps(self, *, is_custom_loop: bool) -> None:
         """Hides what earlier attempts have written from the present loop on, which begins at its first step."""
         if not self.script_resumes_itself:
             self._hide_later_files({}, 0.0, is_custom_loop=is_custom_loop)
@@ -531,9 +534,17 @@ class Outputs:
 
     def _event(self, path: str, kind: Kind, *, is_new: bool) -> Wrote:
         event = Wrote(self._record.portable(path), kind, self.position.stage, is_new, rank=self._record.rank)
-        if self.position.phase not in IN_LOOP:
+        if self.position.phase in IN_LOOP:
+            event.is_of_script = is_called_by_script()
+        else:
             event.pattern = names.pattern_of(event.path, socket.gethostname())
             event.has_time = names.has_time(os.path.basename(path), self.started_at - CLOCK_SLACK, time.time())
             event.has_pid = str(os.getpid()) in re.findall(r"\d+", os.path.basename(path))
             event.has_optimizer = self.position.has_optimizer
         return event
+
+
+def _may_be_of_trainer(write: Wrote) -> bool:
+    """Whether a step has written a checkpoint, a folder or a table, and the script's own code has not asked for it."""
+    is_plain = write.kind in ("text", "binary") and not write.path.endswith(".csv")
+    return not (is_plain or write.is_of_script)

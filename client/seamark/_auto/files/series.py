@@ -100,7 +100,9 @@ class Series:
 
     def _recall(self, path: str, sample: Wrote, at: float) -> None:
         portable = self._record.portable(path)
-        self._journal.add(path, Wrote(portable, sample.kind, sample.stage, is_new=True, at=at, rank=self._record.rank))
+        event = Wrote(portable, sample.kind, sample.stage, is_new=True, at=at, rank=self._record.rank)
+        event.is_of_script = sample.is_of_script
+        self._journal.add(path, event)
 
     def _folders_like(self, sample: str) -> set[str]:
         """Returns the run's folders whose paths differ from ``sample`` only in their numbers."""

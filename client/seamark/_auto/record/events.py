@@ -89,6 +89,7 @@ class Wrote(Event):
         has_pid: whether the name has the ID of the process.
         is_renamed: whether the script has renamed another file to the path.
         has_optimizer: whether code outside of a training loop wrote it when the script had an optimizer.
+        is_of_script: whether the script's own code wrote it in a training loop, and not a framework.
     """
 
     path: str
@@ -100,6 +101,7 @@ class Wrote(Event):
     is_renamed: bool = False
     has_optimizer: bool = False
     has_pid: bool = False
+    is_of_script: bool = False
 
     @property
     def is_of_loop(self) -> bool:

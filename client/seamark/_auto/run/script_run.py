@@ -534,8 +534,8 @@ class ScriptRun:
         if self.position.phase in REPLAY:
             self._report(RunEvent.REPLAY_ENDED)
             self.outputs.start_over(is_protected=is_protected, is_custom_loop=self.is_in_custom_loop)
-        elif self.is_in_custom_loop and self.is_repeated:
-            self.outputs.hide_files_of_steps()
+        elif self.is_repeated:
+            self.outputs.hide_files_of_steps(is_custom_loop=self.is_in_custom_loop)
 
     def leave_unprotected(self, *, may_still_resume: bool = False) -> None:
         """Records that the script trains without the snapshots of ``--auto-resume``.
