@@ -150,6 +150,18 @@ def install(script: Path, training: str, call: str = "trainer.fit()") -> Path:
     return package / "trainer.py"
 
 
+def test_the_rewritten_code_of_a_package_is_no_data_of_the_run(trial, tmp_path, script):
+    install(script, f"{LOOP}\n    PADDING = {'a' * 5_000!r}\n")
+    script.write_text(f"import sys\nsys.dont_write_bytecode = False\n{script.read_text()}")
+    variables = {"XDG_CACHE_HOME": str(tmp_path / "scratch")}
+    assert trial(tmp_path / "first", script, variables=variables) == 0
+    (entry,) = (path for path in tmp_path.glob("scratch/seamark/loops/*") if b"a" * 5_000 in path.read_bytes())
+    out = tmp_path / "out"
+    assert trial(out, script, kill_at=15, variables=variables) == KILLED, read(out)
+    (record,) = out.glob("_seamark-*/record-*")
+    assert entry.name not in record.read_text()
+
+
 @pytest.mark.parametrize("name", TRAININGS)
 def test_a_training_in_a_package_resumes_with_the_plain_result(trial, tmp_path, script, name):
     install(script, TRAININGS[name])

@@ -97,6 +97,12 @@ def note_unwatched(run: ScriptRun, given: Any, sighting: Sighting = "opened") ->
         write_log.add(sighting, path)
 
 
+def opener_at(frame: FrameType) -> str:
+    """Returns the module that opens a file in ``frame``, also if it does so through pathlib."""
+    modules = (str(each.f_globals.get("__name__")) for each, _ in traceback.walk_stack(frame))
+    return next((module for module in modules if not module.startswith("pathlib")), "")
+
+
 def _unwatched_caller(caller: FrameType) -> str:
     """Returns the module for whose sake a call is made, unless that is the script."""
     is_direct = True

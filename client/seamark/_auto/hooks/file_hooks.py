@@ -23,7 +23,7 @@ from seamark._auto.files.journal import Journal
 from seamark._auto.files.outputs import Outputs
 from seamark._auto.files.policy import Action, FileKind, Operation, action_for
 from seamark._auto.hooks import own_saves, workers
-from seamark._auto.hooks.callers import TRACKERS, note_unwatched, path_of_fork, path_of_script
+from seamark._auto.hooks.callers import TRACKERS, note_unwatched, opener_at, path_of_fork, path_of_script
 from seamark._auto.phases import IN_LOOP, NEW_LOOP, REPLAY
 from seamark._auto.record.events import Kind
 from seamark._auto.record.fingerprint import CONFIGURATIONS, LARGEST_SOURCE, MOST_SOURCES
@@ -272,7 +272,7 @@ def _open(run: ScriptRun, original: Original, file: Any, mode: Any = "r", *more:
         if _last_part(file) in outputs.own_names:
             _before_step_reads(outputs, path_of_script(run, file))
     else:
-        if not str(caller).startswith(COPIERS):
+        if not opener_at(sys._getframe(1)).startswith(COPIERS):
             run.note_input(file)
         try:
             if _may_concern_run(run, _last_part(file)) and (path := path_of_script(run, file)):
