@@ -20,6 +20,8 @@ CACHING_DRIVERS = ("rclone", "geesefs")
 """The drivers that may have a write-back cache. The others have uploaded a file by the time ``close`` returns."""
 OUTAGE_ERRORS = (errno.EIO, errno.ENOTCONN, errno.ETIMEDOUT, errno.ECONNABORTED, errno.ECONNREFUSED)
 """How a mount fails if its service does not answer, or if its driver has died."""
+MANIFEST = re.compile(r"\.json|^list-")
+"""Matches the names of the small files that publish others. Each is empty from its creation until its only write."""
 
 
 def driver_of(path: str, mounts: str) -> str:
@@ -65,8 +67,7 @@ class Mount(ObjectStore):
                 with contextlib.suppress(FileNotFoundError):
                     if entry.is_dir(follow_symlinks=False):
                         found.folders.append(entry.name)
-                    # A small file is empty from its creation until its only write.
-                    elif (status := entry.stat()).st_size or ".json" not in entry.name:
+                    elif (status := entry.stat()).st_size or not MANIFEST.search(entry.name):
                         found.objects[entry.name] = status.st_mtime
         return found
 
@@ -104,8 +105,13 @@ class Mount(ObjectStore):
 
     def delete_folder(self, folder: str = "") -> None:
         super().delete_folder(folder)
+        path = Path(self.location, folder)
         with contextlib.suppress(OSError):
-            Path(self.location, folder).rmdir()
+            # The listing lacks the manifests that a killed writer has left empty.
+            for name in filter(MANIFEST.search, os.listdir(path)):
+                if not (path / name).stat().st_size:
+                    (path / name).unlink()
+            path.rmdir()
 
     @contextlib.contextmanager
     def _explained(self, action: str) -> Iterator[None]:

@@ -27,6 +27,15 @@ def shelf(tmp_path):
     return Shelf(str(tmp_path), 0)
 
 
+def test_a_list_that_a_lost_machine_has_only_created_is_no_damage(shelf, tmp_path):
+    shelf.write(name := ListName(1, 1, 0, 5), OutputList())
+    (tmp_path / "outputs/host-0" / str(ListName(2, 1, 0, 9))).touch()
+    assert shelf.names() == [name]
+    assert shelf.is_intact()
+    shelf.store.delete_folder()
+    assert not (tmp_path / "outputs/host-0").exists()
+
+
 @pytest.mark.parametrize("count", [0, 200, 5_000])
 def test_a_list_is_read_as_it_was_written(shelf, count):
     odd = {os.fsdecode(b"./odd \xff%d" % n): OutputEntry("link", 0o777, 0, target="x") for n in range(count // 10)}
