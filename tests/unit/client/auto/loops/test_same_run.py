@@ -3,7 +3,10 @@
 A thread completes each snapshot beside the next step, so a kill may go back one step further.
 """
 
+import contextlib
 import shutil
+import socket
+import threading
 from pathlib import Path
 
 import pytest
@@ -212,10 +215,21 @@ def test_a_log_has_each_step_once(trial, tmp_path, script, set_up, step):
 
 @pytest.mark.parametrize("room", [{}, {"SEAMARK_SNAPSHOT_MEGABYTES": "0"}], ids=["from a snapshot", "from step 0"])
 def test_the_lines_of_another_job_are_never_cut(trial, tmp_path, script, room):
-    other = "os.system('echo other >> all.out')"
-    write(script, step=f"print(4 * epoch + step, file=open('all.out', 'a')); 'BUSY' in os.environ and {other}")
     out = tmp_path / "out"
-    assert trial(out, script, kill_at=13, variables=room | {"BUSY": "1"}) == KILLED
+
+    def append_for_each_connection():
+        with contextlib.suppress(OSError):
+            while True:
+                with server.accept()[0], (out / "all.out").open("a") as log:
+                    log.write("other\n")
+
+    other = "__import__('socket').create_connection(('127.0.0.1', int(os.environ['BUSY']))).recv(1)"
+    write(script, step=f"print(4 * epoch + step, file=open('all.out', 'a')); 'BUSY' in os.environ and {other}")
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        threading.Thread(target=append_for_each_connection, daemon=True).start()
+        port = str(server.getsockname()[1])
+        assert trial(out, script, kill_at=13, variables=room | {"BUSY": port}) == KILLED
+        server.shutdown(socket.SHUT_RDWR)
     assert trial(out, script, variables=room) == 0
     lines = read(out, "all.out").split()
     assert ([line for line in lines if line != "other"], lines.count("other")) == (list(map(str, range(12))), 6)
