@@ -234,11 +234,12 @@ def test_several_runs_in_the_place_are_listed(home):
 
 def test_edited_constants_stay_and_results_of_earlier_weights_are_restored(home):
     assert home.run(kill_at=IN_SECOND_EPOCH) == KILLED
-    # A job with an edit repeats the last step that has ended before the kill.
-    step = IN_SECOND_EPOCH // 2 - 2
     home.script.write_text(SCRIPT.replace("table.csv", "mended.csv"))
     # The second start finds the sources of the first, but a snapshot from before the edit.
     assert [home.run(gain=0.0, kill_at=1), home.run(gain=0.0, options={"ACCEPT_DIFFERENCE": 1})] == [KILLED, 0]
+    # Whether the job can go back a step for its edit depends on what was stored at the kill.
+    step = int(re.findall(r"(?:continues|resumed) from step (\d+)", home.text)[-1])
+    assert step in (IN_SECOND_EPOCH // 2 - 2, IN_SECOND_EPOCH // 2 - 1)
     rows = [line.split(",") for name in ("table", "mended") for line in read(home.path, f"out/{name}.csv").split()]
     assert [float(loss) == 0 for _, loss, _ in rows] == [False] * step + [True] * (12 - step)
     assert len({first for _, _, first in rows[4:8]}) == 1

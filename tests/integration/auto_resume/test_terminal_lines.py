@@ -52,8 +52,8 @@ def run(home, *words):
 def test_the_ranks_share_a_note_about_their_files(tmp_path, ranks):
     terminal = run(tmp_path, *ranks, "src/train.py")
     assert "attached to the loop at src/train.py:9, and saves to _seamark-" in terminal
-    assert "training changes runs/a/log*.dat in place" in terminal
-    assert re.findall(r"training changes (\S+) in place", printed(tmp_path, "why")) == ["runs/a/log*.dat"]
+    for text in (terminal, printed(tmp_path, "why")):
+        assert len(re.findall(r"lack runs/a/log\d\.dat, which training changes in place", text)) == 1, text
 
 
 def test_an_exception_on_all_ranks_is_printed_once_and_the_advice_names_its_state(tmp_path):
