@@ -64,6 +64,7 @@ def test_a_newer_job_takes_over_and_a_later_one_goes_back(s3, bucket, result):
     first = saved_steps(bucket)[0].step
     with Machine(bucket, "--resume-step", str(first), every="never") as machine:
         assert machine.wait(machine.steps)[0] == first + 1
+        machine.wait(lambda: "have moved to" in machine.text)
         assert [saved.step for saved in saved_steps(bucket)] == [first]
         assert machine.finish() == result
 

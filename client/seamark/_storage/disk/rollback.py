@@ -79,13 +79,14 @@ def drop_later(directory: StateDirectory, step: int, *, keeps_all: bool = False)
                 for pin in pins & kept:
                     directory.store.put(f"{folder}/{_pin(pin)}")
         barrier()
-        tell_user(f"the checkpoints after step {step} have moved to {shown_path(f'{directory.path}/{folder}')}")
     if own_rank() == 0 or not directory.has_manifests:
         directory.drop_after(step)
         directory.store.delete([*map(_pin, pins)])
         if min(open_directory(directory.of_anchors).all_steps(), default=step) > step:
             directory.drop_anchors()
     barrier()
+    if kept:
+        tell_user(f"the checkpoints after step {step} have moved to {shown_path(f'{directory.path}/{folder}')}")
 
 
 def _move_files(directory: StateDirectory, steps: Collection[int], folder: str) -> None:
