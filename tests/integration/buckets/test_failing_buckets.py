@@ -65,7 +65,9 @@ def test_a_newer_job_takes_over_and_a_later_one_goes_back(s3, bucket, result):
     with Machine(bucket, "--resume-step", str(first), every="never") as machine:
         assert machine.wait(machine.steps)[0] == first + 1
         machine.wait(lambda: "have moved to" in machine.text)
-        assert [saved.step for saved in saved_steps(bucket)] == [first]
+        found = saved_steps(bucket)
+        assert [saved.step for saved in found if "abandoned-" not in saved.directory] == [first]
+        assert newest in [saved.step for saved in found if "abandoned-" in saved.directory]
         assert machine.finish() == result
 
 
