@@ -98,6 +98,7 @@ def new_process() -> None:
     """Forgets what a process knows of its trainings."""
     from seamark._checkpoint_files import job_lock
     from seamark._engine import trainings
+    from seamark._state import known_losses
     from seamark._state.loaders import process_loaders
     from seamark._storage.disk.disk_storage import _postponed, wait_for_writes
     from seamark._worker.calls import call, running_calls
@@ -111,6 +112,8 @@ def new_process() -> None:
     _postponed.clear()
     process_loaders._known.clear()
     process_loaders._unclaimed.clear()
+    known_losses.forget_losses()
+    known_losses.forget_obstacles()
     wait_for_writes()
 
 
