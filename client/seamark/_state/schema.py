@@ -160,7 +160,7 @@ class Metadata(TypedDict, total=False):
     growing_files: dict[str, int]
     """The sizes of the growing files that steps rewrite as a whole (``_auto/files/writers/rewrites.py``)."""
     histories: list[str]
-    """Those of `growing_files` that have grown more than once."""
+    """The paths in `growing_files` that have grown more than once."""
     position_in_the_epoch: PackedPosition | None
     """The position in the epoch of the loader whose batches drive the steps."""
     place: tuple[Any, ...]
