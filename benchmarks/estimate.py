@@ -14,9 +14,8 @@ import torch
 from harness.lost_time import DAY, HOUR, Costs, Cycle, Kill
 from harness.lost_time_report import markdown_table, percent, span
 from seamark._state.checksums import pieces
-from seamark._storage.host_plan import Failures
+from seamark._storage.host_plan import rest_after_copy
 from seamark._storage.memory.copying import gpu_piece_bytes
-from seamark._storage.memory.mirror import rest_after
 
 RANKS = 8
 HOOKS = 0.0002
@@ -75,7 +74,7 @@ def main(network: float, **assumed: float) -> None:
     copy = size / 1e9 / speeds.to_host
     # The pauses between the pieces take half as long as these.
     mirror = 1.5 * RANKS * size * 8 / 1e9 / network
-    rest = rest_after(mirror, None, Failures(DAY).between_copies)
+    rest = rest_after_copy(mirror)
     click.echo(
         f"A rank has {size / 1e9:.0f} GB. A snapshot puts {launches} launches and {1e3 * before:.0f} ms on the "
         f"training's stream, and {1e3 * beside:.0f} ms of kernels beside it, which count in full. Its copy takes "

@@ -50,7 +50,7 @@ def mirrored(rank: int) -> bytes:
     own, copies = Slots(memory, rank).take(size, (), 2), Slots(memory, 1 - rank)
     own.data(0, size).copy_(state_of(rank))
     own.publish(Description(VERSION, rank, (), {}, size, size))
-    Mirror(lambda _: 0.0, [1 - rank]).exchange(own, 1 - rank, {1 - rank: copies}, (), bool)
+    Mirror([1 - rank]).exchange(own, 1 - rank, {1 - rank: copies}, (), bool)
     return bytes(copies.having(VERSION).data(0, size).tolist())
 
 

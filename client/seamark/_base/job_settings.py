@@ -67,7 +67,7 @@ SAVE_EVERY: JobSetting[float | None] = _declare(
     "train/snapshots.md#the-disk", "automatic")
 MAX_INTERVAL = _declare(
     "SEAMARK_MAX_INTERVAL", BOUNDED, 1800.0,
-    "The limit of the automatic intervals of snapshots, copies and checkpoints, unless these would block training or "
+    "The limit of the automatic intervals of snapshots and checkpoints, unless these would block training or "
     "load the storage too much. `none` is a day.",
     "train/snapshots.md#snapshot-interval")
 CALM_VOTE_EVERY = _declare(

@@ -121,11 +121,6 @@ class Pacing:
         return max(median_low([each.seconds / each.steps for each in self._stretches] or [0.0]), 1e-6)
 
     @property
-    def longest(self) -> float:
-        """The current limit of the intervals of snapshots, copies and checkpoints, in seconds."""
-        return self.wishes.longest(self._trained)
-
-    @property
     def costs(self) -> Costs:
         """What the run has measured so far."""
         return Costs(self.cost, self.write_seconds, self._trained, self.step_seconds)

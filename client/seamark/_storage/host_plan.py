@@ -5,7 +5,7 @@ ranks ask again whenever an input changes.
 
 The intervals follow the Young/Daly formula ``sqrt(2 * cost * MTBF)``, each with the MTBF of the failures it protects
 against, and count from the end of a save. The optimum is flat: misjudging the cost by a factor of two loses 6 % more
-time.
+time. A copy to another host blocks nothing, so only the load of the network limits it (`rest_after_copy`).
 """
 
 from __future__ import annotations
@@ -34,7 +34,9 @@ They apply to all of it, to the saves from which it would resume, to the other k
 come ahead of their interval.
 """
 LEAST_BETWEEN_SAVES, MOST_BUSY = 60.0, 0.2
-"""Limits on the load of shared storage: the seconds between two checkpoints, and the fraction of time spent writing."""
+"""The seconds between two checkpoints, and the fraction of time for which shared storage or the network is in use."""
+BRIEF_COPY = 0.1
+"""A copy of up to this many seconds needs no rest, so a small state goes to another host after every snapshot."""
 NOTED_SHARE = 0.01
 """The blocked fraction of the time above which the user is told."""
 
@@ -140,14 +142,14 @@ class Failures(NamedTuple):
     Attributes:
         seconds: the total training time.
         total: the number of failures.
-        lost_hosts: failures that could not be recovered from the host's own memory.
+        unused: keeps the places of the later fields in stored states.
         lost_memories: failures that required a periodic checkpoint.
         is_stopped: whether the run saved and stopped cleanly, so that its next start does not count as a failure.
     """
 
     seconds: float = 0.0
     total: int = 0
-    lost_hosts: int = 0
+    unused: int = 0
     lost_memories: int = 0
     is_stopped: bool = False
 
@@ -155,12 +157,7 @@ class Failures(NamedTuple):
         """Returns the history updated for a restart that restored from ``source``, a ``Call.state_source``."""
         if self.is_stopped:
             return self._replace(is_stopped=False)
-        lost_hosts = self.lost_hosts + (source in ("other host", "disk"))
-        return Failures(self.seconds, self.total + 1, lost_hosts, self.lost_memories + (source == "disk"))
-
-    def between_copies(self, cost: float, longest: float = LONGEST_AT_FIRST) -> float:
-        """Returns the interval for replicating to other hosts, if a copy uses the network for ``cost`` seconds."""
-        return min(_young_daly(cost, (FIRST_MTBF + self.seconds) / (1 + self.lost_hosts)), longest)
+        return self._replace(total=self.total + 1, lost_memories=self.lost_memories + (source == "disk"))
 
 
 class Costs(NamedTuple):
@@ -237,7 +234,7 @@ def plan_for(slots: int, costs: Costs, failures: Failures, wishes: Wishes, *, ou
         earliest = max(
             least(save_cost, SIDE_SHARE if slots else MAIN_SHARE, mtbf),
             min(LEAST_BETWEEN_SAVES, wishes.max_interval),
-            costs.write * (1 - MOST_BUSY) / MOST_BUSY,
+            _rest_after(costs.write),
         )
         # A short job must not be blocked by a write that may take longer than all its training.
         best = min(_young_daly(save_cost, mtbf), longest) if save_cost else longest
@@ -254,6 +251,20 @@ def plan_for(slots: int, costs: Costs, failures: Failures, wishes: Wishes, *, ou
     is_bounded = not failures.total and wishes.overhead == "auto" and wishes.save_every in (None, math.inf)
     extra_share = min(EXTRA_SHARE, max(0.0, MOST_BLOCKED - blocked)) if is_bounded else EXTRA_SHARE
     return HostPlan(snapshot_every, save_every, save_from, blocked, extra_share, repeated)
+
+
+def rest_after_copy(seconds: float, late: float = 0.0, every: float | None = None) -> float:
+    """Returns the time from the end of a copy to another host, which took ``seconds``, until the next one may begin.
+
+    Args:
+        late: how long the copy has waited for a snapshot after the last rest. The network was idle meanwhile, so this
+            counts towards the next rest. Otherwise each period would be rounded up to whole snapshot intervals.
+        every: the user's interval, if set.
+    """
+    if every is not None:
+        return max(0.0, every - seconds)
+    rest = _rest_after(seconds) if seconds > BRIEF_COPY else 0.0
+    return rest - min(late, rest / 2)
 
 
 def warning_of_time(room: Room, costs: Costs, wishes: Wishes, plan: HostPlan) -> str:
@@ -279,6 +290,10 @@ def warning_of_time(room: Room, costs: Costs, wishes: Wishes, plan: HostPlan) ->
         f"{max(plan.snapshot_every, costs.step):,.1f} s. They get rarer while nothing fails. To set their share, "
         f"use {MAX_OVERHEAD}"
     )
+
+
+def _rest_after(busy: float) -> float:
+    return busy * (1 - MOST_BUSY) / MOST_BUSY
 
 
 def _young_daly(cost: float, mtbf: float) -> float:

@@ -45,6 +45,16 @@ class Found(NamedTuple):
         return self._replace(state=saved | small) if small else self
 
 
+class ParcelSender(Protocol):
+    """Lets the script's files travel with the copies to other hosts, as *parcels* that this layer does not read."""
+
+    def pack(self, step: int) -> bytes:
+        """Returns the parcel for the copy of ``step``; empty in a rank that does not send its host's files."""
+
+    def keep(self, parcel: bytes) -> None:
+        """Keeps another host's parcel, in place of its last one."""
+
+
 class OutputSender(Protocol):
     """Stores the script's files with the checkpoints.
 

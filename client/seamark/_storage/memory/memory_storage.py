@@ -18,7 +18,7 @@ import torch
 from seamark._state.checksums import content_of
 from seamark._state.schema import PackedState, Shard
 from seamark._storage.host_plan import FULL, Room
-from seamark._storage.interface import Found, Storage, Template
+from seamark._storage.interface import Found, ParcelSender, Storage, Template
 from seamark._storage.memory.budget import NEGLIGIBLE, NO_MEMORY, MemoryBudget
 from seamark._storage.memory.copying import Copy, CopyResult
 from seamark._storage.memory.description import Description
@@ -71,7 +71,7 @@ class MemoryStorage(Storage):
         group: after `open`, the process group for the votes.
         attempt: after `open`, a name that all ranks share, and that is new after each failure.
         needs_plan: whether the ranks have to compare their tensors before the next copy.
-        copy_interval: maps the duration of a transfer to another host to the replication interval.
+        parcels: adds the script's files to the copies for other hosts.
         copy: the most recent copy into a staging buffer.
         slots: this rank's staging buffers, available after `open`.
     """
@@ -91,7 +91,7 @@ class MemoryStorage(Storage):
         self._notes = SaveNotes(memory, self._rank)
         self._index: SnapshotIndex | None = None
         self.kept = Kept()
-        self.copy_interval: Callable[[float], float] = lambda _: 0.0
+        self.parcels: ParcelSender | None = None
         self.attempt = ""
         self._roles: dict[TensorKey, Role] = {}
         self._room: Room | None = None
@@ -127,7 +127,7 @@ class MemoryStorage(Storage):
         """Takes a snapshot synchronously and waits for its replication. Returns an error message or an empty string."""
         self.open(step)
         version = self._version(step)
-        self._mirror.is_urgent = True
+        self._mirror.awaited = version
         # The first vote may only free a buffer, and the second show that shared tensors have begun to differ.
         for _ in range(3 * self.outlives):
             self._mirroring.result()
@@ -143,7 +143,7 @@ class MemoryStorage(Storage):
             self.follow(step, Vote(*totals(self.vote(Vote()), self.group)))
             self.free_unused()
         self._mirroring.result()
-        self._mirror.is_urgent = False
+        self._mirror.awaited = None
         barrier()
         return "" if self.kept.confirmed == version else "a host has too little memory for the snapshot"
 
@@ -161,7 +161,7 @@ class MemoryStorage(Storage):
         self._sending_ranks = [rank for rank, receiver in enumerate(others) if receiver == self._rank]
         peers = [others[self._rank], *self._sending_ranks] if others else []
         self.group = group_for(self, peers=peers)
-        self._mirror = Mirror(self.copy_interval, peers)
+        self._mirror = Mirror(peers)
         self._receivers = others if self._mirror.is_on else []
         attempt = of_rank(0, secrets.token_hex(8))
         self._senders: dict[int, Slots] = {}
@@ -452,7 +452,7 @@ class MemoryStorage(Storage):
 
     def _begin_mirror(self, slot: SnapshotSlot, kept: set[Version]) -> None:
         receiver, senders = self._receivers[self._rank], self._senders
-        self._mirroring.start(lambda: self._mirror.exchange(slot, receiver, senders, kept, self._is_over))
+        self._mirroring.start(lambda: self._mirror.exchange(slot, receiver, senders, kept, self._is_over, self.parcels))
 
     def send_to_next_host(self, data: bytes) -> dict[int, bytes]:
         """Sends a short message where this rank's snapshots are copied to. Returns the messages received, by rank.

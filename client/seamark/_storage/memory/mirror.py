@@ -1,20 +1,24 @@
-"""Replicates snapshots between hosts: each rank sends its own, and receives others' if it has the memory."""
+"""Replicates snapshots between hosts: each rank sends its own, and receives others' if it has the memory.
+
+A copy of a host's first rank also has a *parcel* with the script's files, which is kept together with the snapshot.
+"""
 
 from __future__ import annotations
 
 import errno
 import math
 import time
-from collections.abc import Callable, Collection, Iterator, Mapping
-from typing import Any
+from collections.abc import Callable, Collection, Mapping
+from typing import Any, NamedTuple
 
 import msgspec
 import torch
 
 from seamark._base.job_settings import MIRROR_EVERY, MIRROR_INTERFACE
 from seamark._protocol.interfaces import interface_addresses
-from seamark._storage.host_plan import FULL
-from seamark._storage.memory.description import decode
+from seamark._storage.host_plan import FULL, rest_after_copy
+from seamark._storage.interface import ParcelSender
+from seamark._storage.memory.description import Description, decode
 from seamark._storage.memory.retention import Version
 from seamark._storage.memory.slots import Slots, SnapshotSlot
 from seamark._torch.collectives import begin_sending, receive_bytes
@@ -27,39 +31,41 @@ PIECE_BYTES = 2 << 20
 """The maximum bytes in flight per rank, so that a heartbeat or a vote never queues behind more."""
 LONGEST_PAUSE = 0.02
 """The maximum pause between two chunks, in seconds."""
-BRIEF = 0.1
-"""A transfer of up to this many seconds needs no cooldown, so a small state is replicated after every snapshot."""
 
 
-def rest_after(seconds: float, every: float | None, interval: Callable[[float], float]) -> float:
-    """Returns the cooldown after a transfer that took ``seconds``. ``every`` is the user's interval, if set."""
-    return max(0.0, interval(max(0.0, seconds - BRIEF)) if every is None else every - seconds)
+class _IncomingCopy(NamedTuple):
+    """Another rank's snapshot and parcel, with the buffers that receive them."""
+
+    description: Description
+    slot: SnapshotSlot
+    parcel: torch.Tensor
 
 
 class Mirror:
     """Replicates snapshots to other hosts, throttled to leave bandwidth for training. Construct it on all ranks.
 
     Args:
-        interval: maps the duration of a transfer to the time until the next one.
         peers: the ranks to which this one sends, or from which it receives; empty if there is only one host.
 
     Attributes:
         is_on: whether replication is enabled; the same on all ranks.
-        is_urgent: disables throttling. Set it while training waits for a transfer.
+        awaited: the snapshot for whose copy training waits. It is not throttled, and the copy of another one ends.
         lacks_memory: whether a buffer for another rank's snapshot could not be allocated.
     """
 
-    def __init__(self, interval: Callable[[float], float], peers: Collection[int]) -> None:
+    def __init__(self, peers: Collection[int]) -> None:
         interface = chosen_interface()
-        self.is_on = bool(peers) and on_all_ranks(MIRROR_EVERY.read() != math.inf)
-        self.is_urgent = self.lacks_memory = False
+        self._every = MIRROR_EVERY.read()
+        self.is_on = bool(peers) and on_all_ranks(self._every != math.inf)
+        self.awaited: Version | None = None
+        self.lacks_memory = False
         self._group: Any = group_for(self, interface, peers) if self.is_on else None
-        self._every, self._interval, self._rests_until = MIRROR_EVERY.read(), interval, 0.0
+        self._rests_until: float | None = None
 
     @property
     def is_resting(self) -> bool:
         """Whether it is too early for the next copy, by this rank's clock."""
-        return not self.is_urgent and time.monotonic() < self._rests_until
+        return self.awaited is None and self._rests_until is not None and time.monotonic() < self._rests_until
 
     def exchange(
         self,
@@ -68,10 +74,11 @@ class Mirror:
         senders: Mapping[int, Slots],
         kept: Collection[Version],
         is_over: Callable[[], bool],
+        parcels: ParcelSender | None = None,
     ) -> bool:
         """Sends this rank's snapshot to ``receiver`` and receives the snapshots of ``senders``.
 
-        This method is collective. It returns whether this rank had memory for all incoming snapshots.
+        This method is collective. It returns whether this rank has got all incoming snapshots.
 
         Args:
             own: this rank's snapshot.
@@ -79,55 +86,81 @@ class Mirror:
             senders: by rank, the slots for what this rank receives.
             kept: the earlier copies that must stay.
             is_over: whether a fault has given the slots to a new attempt.
+            parcels: packs and keeps the script's files.
         """
         assert own.description is not None
         group = self._group
+        late = 0.0 if self._rests_until is None else max(0.0, time.monotonic() - self._rests_until)
         copy = msgspec.structs.replace(own.description, size=own.description.mirrored, share=None)
-        header = torch.frombuffer(bytearray(copy.encode()), dtype=torch.uint8)
-        under_way = [group.send([message], receiver, SNAPSHOT) for message in (_number(len(header)), header)]
+        parcel = _tensor_of(parcels.pack(copy.version.step) if parcels else b"")
+        header = _tensor_of(copy.encode())
+        under_way = [group.send([each], receiver, SNAPSHOT) for each in (_numbers(len(header), len(parcel)), header)]
+
         arriving = {}
         for sender, slots in senders.items():
-            length = int(_receive(group, _number(0), sender))
-            description = decode(bytes(_receive(group, header.new_empty(length), sender).numpy()))
-            assert description is not None
-            try:
-                slot = None if is_over() else slots.take(description.size, kept, FULL)
-            except OSError as error:
-                slot, self.lacks_memory = None, error.errno != errno.ECANCELED
-            under_way.append(group.send([_number(slot is not None)], sender, ANSWER))
-            if slot is not None:
-                arriving[sender] = slot, description
-        to_send = copy.size if _receive(group, _number(0), receiver, ANSWER) else 0
-        longest = max([to_send, *(description.size for _, description in arriving.values())])
-        for at in self._paced(range(0, longest, PIECE_BYTES)):
-            # Each rank offers its piece before it waits for one, so a ring of ranks can't block itself.
-            sending = group.send([_piece(own, at, to_send)], receiver, SNAPSHOT) if at < to_send else None
-            for sender, (slot, description) in arriving.items():
-                if at < description.size:
-                    _receive(group, _piece(slot, at, description.size), sender)
-            if sending is not None:
-                sending.wait()
-        for slot, description in arriving.values():
-            if not is_over():
-                slot.publish(description)
+            if incoming := self._prepare_for(sender, slots, kept, is_over):
+                arriving[sender] = incoming
+            under_way.append(group.send([_numbers(sender in arriving)], sender, ANSWER))
+        is_taken = bool(_receive(group, _numbers(0), receiver, ANSWER))
+
+        # Only the pieces are timed, because waiting for a late rank or a new buffer does not load the network.
+        began = time.monotonic()
+        outgoing = _pieces(parcel, own, copy.size) if is_taken else []
+        buffers = {sender: _pieces(each.parcel, each.slot, each.description.size) for sender, each in arriving.items()}
+        complete = self._transfer(copy.version, outgoing, receiver, buffers)
+        ended = time.monotonic()
+        self._rests_until = ended + rest_after_copy(ended - began, late, self._every)
+
+        for description, slot, received in (arriving[sender] for sender in complete if not is_over()):
+            if parcels and len(received):
+                parcels.keep(received.numpy().tobytes())
+            slot.publish(description)
         for work in under_way:
             work.wait()
-        return len(arriving) == len(senders)
+        return len(complete) == len(senders)
 
-    def _paced(self, offsets: range) -> Iterator[int]:
-        """Yields chunk offsets with pauses in between, and then sets the cooldown.
+    def _prepare_for(
+        self, sender: int, slots: Slots, kept: Collection[Version], is_over: Callable[[], bool]
+    ) -> _IncomingCopy | None:
+        """Receives the description of a rank's copy. Returns the buffers for it, or None if there is no room."""
+        header_size, parcel_size = _receive(self._group, _numbers(0, 0), sender).tolist()
+        description = decode(bytes(_receive(self._group, _empty(header_size), sender).numpy()))
+        assert description is not None
+        try:
+            slot = None if is_over() else slots.take(description.size, kept, FULL)
+        except OSError as error:
+            self.lacks_memory = error.errno != errno.ECANCELED
+            return None
+        return _IncomingCopy(description, slot, _empty(parcel_size)) if slot else None
 
-        Only the chunks are timed, because waiting for a late rank or a new buffer does not load the network.
-        """
-        began = last = time.monotonic()
-        for offset in offsets:
-            if offset and not self.is_urgent:
+    def _transfer(
+        self, version: Version, outgoing: list[torch.Tensor], receiver: int, buffers: Mapping[int, list[torch.Tensor]]
+    ) -> set[int]:
+        """Sends pieces and fills the ``buffers``, with pauses. Returns the senders that have not given up."""
+        group = self._group
+        senders = set(buffers)
+        last = time.monotonic()
+        for number in range(max(map(len, (outgoing, *buffers.values())))):
+            if number and self.awaited is None:
                 # A piece's time includes the pauses of other ranks, so with a factor of 1 they would never shrink.
                 time.sleep(min((time.monotonic() - last) / 2, LONGEST_PAUSE))
             last = time.monotonic()
-            yield offset
-        now = time.monotonic()
-        self._rests_until = now + rest_after(now - began, self._every, self._interval)
+            # Each rank offers its piece before it waits for one, so a ring of ranks can't block itself.
+            messages = []
+            if number < len(outgoing) and self.awaited in (None, version):
+                messages = [_numbers(True), outgoing[number]]
+            elif number < len(outgoing):
+                messages = [_numbers(False)]
+                outgoing = []
+            under_way = [group.send([message], receiver, SNAPSHOT) for message in messages]
+            for sender in [each for each in sorted(senders) if number < len(buffers[each])]:
+                if _receive(group, _numbers(0), sender):
+                    _receive(group, buffers[sender][number], sender)
+                else:
+                    senders.remove(sender)
+            for work in under_way:
+                work.wait()
+        return senders
 
 
 def exchange_bytes(group: Any, data: bytes, receiver: int, senders: Collection[int]) -> dict[int, bytes]:
@@ -139,12 +172,21 @@ def exchange_bytes(group: Any, data: bytes, receiver: int, senders: Collection[i
     return received
 
 
-def _piece(slot: SnapshotSlot, at: int, size: int) -> torch.Tensor:
-    return slot.data(at, min(PIECE_BYTES, size - at))
+def _pieces(parcel: torch.Tensor, slot: SnapshotSlot, size: int) -> list[torch.Tensor]:
+    """Divides a parcel, and the first ``size`` bytes of a slot, into the messages of a copy."""
+    return [piece for data in (parcel, slot.data(0, size)) if len(data) for piece in data.split(PIECE_BYTES)]
 
 
-def _number(value: int) -> torch.Tensor:
-    return torch.tensor([value], dtype=torch.int64, device="cpu")
+def _empty(size: int) -> torch.Tensor:
+    return torch.empty(size, dtype=torch.uint8, device="cpu")
+
+
+def _tensor_of(data: bytes) -> torch.Tensor:
+    return torch.frombuffer(bytearray(data), dtype=torch.uint8) if data else _empty(0)
+
+
+def _numbers(*values: int) -> torch.Tensor:
+    return torch.tensor(values, dtype=torch.int64, device="cpu")
 
 
 def _receive(group: Any, into: torch.Tensor, sender: int, tag: int = SNAPSHOT) -> torch.Tensor:

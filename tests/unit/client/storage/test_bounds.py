@@ -20,7 +20,6 @@ import seamark
 from seamark._checkpoint_files import files, streams
 from seamark._storage.disk.directory import Directory, steps_to_keep
 from seamark._storage.disk.disk_storage import DiskStorage, wait_for_writes
-from seamark._storage.host_plan import Failures
 from seamark._storage.memory import mirror
 from seamark._storage.memory.description import Description
 from seamark._storage.memory.retention import Version
@@ -121,33 +120,32 @@ def test_a_part_is_mapped_if_possible_and_its_file_never_changes(can_map, tmp_pa
     assert directory.read((), 1)["weights"].equal(changed - 1)
 
 
-@pytest.mark.parametrize(("took", "every", "rest"), [(0.05, None, 0), (3.1, None, 60), (10, 60, 50), (10, 0, 0)])
-def test_the_rest_after_a_copy(took, every, rest):
-    assert mirror.rest_after(took, every, Failures().between_copies) == pytest.approx(rest)
-
-
 def test_copies_can_be_turned_off(monkeypatch):
-    assert [mirror.Mirror(float, peers).is_on for peers in ([1], [])] == [True, False]
+    assert [mirror.Mirror(peers).is_on for peers in ([1], [])] == [True, False]
     monkeypatch.setenv("SEAMARK_MIRROR_EVERY", "never")
-    assert not mirror.Mirror(float, [1]).is_on
+    assert not mirror.Mirror([1]).is_on
 
 
 @pytest.mark.parametrize("receivers", [(1, 2, 0), (2, 2, 0)])
-def test_snapshots_of_different_sizes_arrive_and_then_the_ranks_rest(receivers, monkeypatch):
+def test_snapshots_and_parcels_of_different_sizes_arrive_and_then_the_ranks_rest(receivers, monkeypatch):
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
     monkeypatch.setenv("SEAMARK_MIRROR_EVERY", "3600")
     store, version = dist.HashStore(), Version(1, "", 3)
+    parcels = [b"", b"log" * 5000, b"list"]
     data = [torch.randint(256, (size,), dtype=torch.uint8) for size in (50_000, 8192, 0)]
 
     def as_rank(rank):
-        copies, memory, size = mirror.Mirror(float, [1]), HostMemory.private(), len(data[rank])
+        copies, memory, size = mirror.Mirror([1]), HostMemory.private(), len(data[rank])
         copies._group = dist.ProcessGroupGloo(store, rank, 3, timedelta(seconds=30))
         own = Slots(memory, rank).take(size, (), 2)
         own.data(0, size).copy_(data[rank])
         own.publish(Description(version, rank, (), {}, size, size))
         senders = {sender: Slots(memory, sender) for sender in range(3) if receivers[sender] == rank}
         assert not copies.is_resting
-        assert copies.exchange(own, receivers[rank], senders, (), lambda: False)
+        kept = []
+        outputs = SimpleNamespace(pack=lambda step: parcels[rank], keep=kept.append)
+        assert copies.exchange(own, receivers[rank], senders, (), lambda: False, outputs)
+        assert sorted(kept) == sorted(filter(None, (parcels[sender] for sender in senders)))
         for sender, slots in senders.items():
             assert slots.having(version).data(0, len(data[sender])).equal(data[sender])
         return copies
@@ -155,8 +153,30 @@ def test_snapshots_of_different_sizes_arrive_and_then_the_ranks_rest(receivers, 
     with ThreadPoolExecutor(3) as pool:
         for copies in list(pool.map(as_rank, range(3))):
             assert copies.is_resting
-            copies.is_urgent = True
+            copies.awaited = version
             assert not copies.is_resting
+
+
+def test_a_copy_is_given_up_when_training_waits_for_a_later_one(monkeypatch):
+    monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
+    store, size = dist.HashStore(), 50_000
+
+    def as_rank(rank):
+        copies, memory, kept = mirror.Mirror([1]), HostMemory.private(), []
+        copies._group = dist.ProcessGroupGloo(store, rank, 2, timedelta(seconds=30))
+        copies.awaited = Version(2, "", 2) if rank == 0 else None
+        own = Slots(memory, rank).take(size, (), 2)
+        outputs = SimpleNamespace(pack=lambda step: b"%d" % step, keep=kept.append)
+        results = []
+        for step in (1, 2):
+            own.publish(Description(Version(step, "", 2), rank, (), {}, size, size))
+            slots = Slots(memory, 1 - rank)
+            results.append(copies.exchange(own, 1 - rank, {1 - rank: slots}, (), bool, outputs))
+            assert slots.count([own.version]) == results[-1]
+        return results, kept
+
+    with ThreadPoolExecutor(2) as pool:
+        assert list(pool.map(as_rank, range(2))) == [([True, True], [b"1", b"2"]), ([False, True], [b"2"])]
 
 
 def test_a_save_computes_no_sha256_and_the_public_functions_still_give_it(tmp_path, monkeypatch):

@@ -7,7 +7,16 @@ import math
 
 import pytest
 
-from seamark._storage.host_plan import Costs, Failures, Need, Wishes, plan_for, room_for, warning_of_time
+from seamark._storage.host_plan import (
+    Costs,
+    Failures,
+    Need,
+    Wishes,
+    plan_for,
+    rest_after_copy,
+    room_for,
+    warning_of_time,
+)
 from seamark._storage.memory.budget import Concession, allowance, margin, seconds_to_next_look
 
 MB, GB = 1 << 20, 1 << 30
@@ -112,14 +121,33 @@ def test_a_calm_month_loses_little(cost, percent):
 def test_each_kind_of_failure_shortens_the_intervals_that_it_needs():
     def intervals(failures):
         plan = plan_for(2, Costs(0.5), failures, DEFAULTS)
-        return plan.snapshot_every, failures.between_copies(0.5), plan.save_every
+        return plan.snapshot_every, plan.save_every
 
     calm = Failures(seconds=3000.0)
-    assert intervals(calm) == pytest.approx((60, 60, 219), abs=0.1)
-    for count, source in enumerate(["memory", "other host", "disk"], 1):
+    assert intervals(calm) == pytest.approx((60, 219), abs=0.1)
+    for source, shortens_saves in [("memory", False), ("other host", False), ("disk", True)]:
         shorter = [now < then for now, then in zip(intervals(calm.after_restart(source)), intervals(calm), strict=True)]
-        assert shorter == [True] * count + [False] * (3 - count)
+        assert shorter == [True, shortens_saves]
     assert calm._replace(is_stopped=True).after_restart("disk") == calm
+
+
+@pytest.mark.parametrize(
+    ("took", "late", "every", "rest"),
+    [(0.05, 0, None, 0), (10, 0, None, 40), (10, 15, None, 25), (10, 500, None, 20), (10, 5, 60, 50), (10, 0, 0, 0)],
+)
+def test_the_rest_after_a_copy(took, late, every, rest):
+    assert rest_after_copy(took, late, every) == pytest.approx(rest)
+
+
+@pytest.mark.parametrize("between_snapshots", [1.0, 12.0, 19.9, 24.0])
+def test_copies_that_wait_for_snapshots_keep_the_network_busy_for_a_fifth_of_the_time(between_snapshots):
+    took, began, late = 10.0, 0.0, 0.0
+    for count in range(1, 200):
+        ready = began + took + rest_after_copy(took, late)
+        began = math.ceil(ready / between_snapshots) * between_snapshots
+        late = began - ready
+        assert count * took <= 0.2001 * began
+    assert count * took >= 0.19 * began
 
 
 @pytest.mark.parametrize(
