@@ -7,6 +7,7 @@ also between two effects of one message. A failing seed is run again, with its s
 from __future__ import annotations
 
 import random
+from functools import partial
 
 import pytest
 from worlds.cluster import JOB, Cluster, Host
@@ -170,6 +171,33 @@ def test_hosts_are_lost_and_come_back_and_the_world_is_whole_again() -> None:
         assert len({worker.iteration for worker in living}) == 1, told(cluster, seed, str(where))
         assert all(worker.inside for worker in living), told(cluster, seed, str(where))
         check_records(cluster, seed)
+
+
+@pytest.mark.proof
+def test_survivors_keep_their_snapshots_while_the_job_waits_for_a_host() -> None:
+    """The job needs all of its hosts. One is lost or leaves, and the others register again before it is back."""
+    for seed in SEEDS:
+        hosts = 2 + seed % 2
+        cluster = Cluster(seed, hosts=hosts)
+        chance = cluster.chance
+        cluster.is_wrapped = False
+        cluster.run(1.0)
+        cluster.submit(min_nodes=hosts, max_nodes=hosts, env={"SEAMARK_HOST_TIMEOUT": "3"})
+        cluster.run(4.0)
+        gone, *survivors = chance.sample(list(cluster.hosts.values()), hosts)
+        begin, end = chance.choice([(gone.crash, gone.boot), (gone.drain, gone.serve)])
+        begin()
+        cluster.run(15.0)
+        assert cluster.coordinator.records[JOB].state == "PENDING", told(cluster, seed, "the job does not wait")
+        for host in survivors:
+            again = chance.choice([host.introduce, partial(host.delay_beats, 1.5), host.kill, cluster.coordinator.kill])
+            cluster.at(chance.uniform(0.0, 5.0), again)
+        cluster.at(chance.uniform(1.0, 10.0), end)
+        cluster.run(30.0)
+        living = sorted(worker.member for worker in cluster.workers() if worker.alive)
+        assert not cluster.violations, told(cluster, seed, str(cluster.violations))
+        assert living == [f"{JOB}/{rank}" for rank in range(2 * hosts)], told(cluster, seed, str(living))
+        assert cluster.coordinator.records[JOB].generation == 1, told(cluster, seed, "the job has restarted twice")
 
 
 @pytest.mark.proof

@@ -299,6 +299,8 @@ class CoordinatorDaemon(Peer):
         super().__init__(cluster)
         self.records: dict[str, JobRecord] = {}
         self._told = ""
+        self.last_hosts: set[str] = set()
+        """The hosts of the job's latest placement. They stay here while it waits for a new one."""
         self._incidents: dict[int, Incident] = {}
         self._nodes: dict[str, NodeRecord] = {}
 
@@ -357,6 +359,7 @@ class CoordinatorDaemon(Peer):
                 if self._told != line:
                     self.cluster.log(line)
                 self._told = line
+                self.last_hosts = {slot.node for slot in effect.record.slots} or self.last_hosts
                 self.records[name] = msgspec.json.decode(msgspec.json.encode(effect.record), type=JobRecord)
                 self._incidents |= {incident.number: incident for incident in effect.incidents}
             case Send(route, message):
@@ -380,9 +383,12 @@ class Host(Peer):
         self._numbers = itertools.count()
         self._ports = itertools.count(20_000)
         self._beats = 0
+        self._beats_from = 0.0
         self._drained = False
         self._keeper_ready_at: float | None = None
         self.door = False
+        self.has_snapshots = False
+        """Whether its keeper has the memory of ranks that have run here."""
         self.store = ""
         """The incarnation of the job's TCPStore that serves here."""
         self.store_port = 0
@@ -468,6 +474,15 @@ class Host(Peer):
         address = f"tcp://{self.name}:1"
         return NodeHello(self.name, self.route.decode(), address, PER_NODE, SOFTWARE, self.core.node.draining)
 
+    def introduce(self) -> None:
+        """Its agent registers again, as it does when the result of a health check changes."""
+        if self.alive:
+            self.to_coordinator.send(self._hello())
+
+    def delay_beats(self, seconds: float) -> None:
+        """Its heartbeats to the coordinator are late, as on a busy host."""
+        self._beats_from = self.cluster.now + seconds
+
     def drain(self) -> None:
         """It is to be left."""
         self.cluster.gave_up.add(self.name)
@@ -497,6 +512,7 @@ class Host(Peer):
         self.away = False
         self.cluster.former |= self.workers
         self.workers.clear()
+        self.has_snapshots = False
         self._forgotten.clear()
         self._keeper_ready_at = None
         super().boot()
@@ -510,7 +526,7 @@ class Host(Peer):
         self._beats += 1
         beat = Beat(self.name, self.route.decode(), self._beats)
         self.to_lighthouse.send(beat)
-        if self._beats % 5 == 0:
+        if self._beats % 5 == 0 and self.cluster.now >= self._beats_from:
             self.to_coordinator.send(beat)
         untold, self._untold = self._untold, set()
         for job in untold:
@@ -591,7 +607,7 @@ class Host(Peer):
             case agent.Probe():
                 self._probe(effect)
             case agent.Introduce():
-                self.to_coordinator.send(self._hello())
+                self.introduce()
             case agent.Remember(job):
                 self._memory = msgspec.json.encode(self.core.node.jobs[job]) if job in self.core.node.jobs else None
             case agent.ForgetExit(_, _, incarnation):
@@ -599,8 +615,18 @@ class Host(Peer):
             case agent.StartStore(_, incarnation):
                 self._with_keeper(lambda: self._start_store(incarnation))
             case agent.StopJobHere(job, _, _, final):
+                if final:
+                    self._drop_snapshots()
                 self._end_workers()
                 self.soon(2.0, lambda: self._stopped(job, final=final))
+
+    def _drop_snapshots(self) -> None:
+        """A job that waits for a host resumes from the memory of the others, so only one that leaves may free it."""
+        coordinator = self.cluster.coordinator
+        is_needed = coordinator.records[JOB].state == "PENDING" and self.name in coordinator.last_hosts
+        if self.has_snapshots and is_needed and not self._drained:
+            self.cluster.violations.append(f"{self.name} has dropped its snapshots while the job waits for a host")
+        self.has_snapshots = False
 
     def _with_keeper(self, action: Callable[[], None]) -> None:
         """Does it soon after the keeper has imported what the job needs."""
@@ -651,6 +677,7 @@ class Host(Peer):
             return
         if incarnation not in self.workers:
             self.workers[incarnation] = Worker(self, member, incarnation, job.roster.generation)
+            self.has_snapshots = True
         forked_at = self.workers[incarnation].forked_at
         self.perform(self.core.workers.started(self.cluster.now, JOB, incarnation, ProcessId(1), forked_at))
 

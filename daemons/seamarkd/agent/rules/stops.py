@@ -52,9 +52,8 @@ class Stops:
     def ordered(self, order: StopWorkers) -> list[Effect]:
         """Handles a stop order from the coordinator. It applies to workers, so a warm fork server keeps running."""
         job = self._node.jobs.get(order.job)
-        if order.final:
-            # This order cancels earlier ones.
-            self.cancel(order.job, PrepareJob, Roster)
+        # This order cancels earlier ones.
+        self.cancel(order.job, PrepareJob, Roster)
         if job is None or job.warm:
             return [ToCoordinator(WorkersStopped(order.request, order.job, order.generation, unknown=not order.final))]
         return self.stop(order)
@@ -102,9 +101,8 @@ class Stops:
             return [], None
         order = job.stopping
         job.stopping = None
-        deferred = None
         if order.final:
             del self._node.jobs[job_name]
-            deferred = self._deferred.pop(job_name, None)
+        deferred = self._deferred.pop(job_name, None)
         done = ToCoordinator(WorkersStopped(order.request, order.job, order.generation))
         return [Remember(job_name), *([] if job.warm else [done])], deferred

@@ -71,7 +71,7 @@ class Workers:
         """Starts and stops workers to match the coordinator's roster, which assigns members to nodes."""
         job = self._node.jobs.setdefault(roster.job, Job(roster.job, roster.spec))
         effects: list[Effect] = [ToCoordinator(Acknowledged(roster.request))]
-        if job.ended:
+        if job.ended or job.stopping is not None:
             self._stops.defer(job.name, roster)
             return effects
         known = job.roster

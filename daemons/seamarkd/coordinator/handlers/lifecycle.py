@@ -194,7 +194,6 @@ class Lifecycle:
             return [persist(job), *cluster.notify_followers(job)]
         nodes = dict.fromkeys(slot.node for slot in slots)
         former = (job.places.former_nodes | before) - nodes.keys()
-        effects = [effect for node in sorted(former) for effect in cluster.stop_leftovers(job, node)]
         job.places.former_nodes = former
         job.slots = slots
         job.places.gpus = {node: gpus for node, gpus in job.places.gpus.items() if node in nodes}
@@ -203,6 +202,7 @@ class Lifecycle:
         if not before:
             job.places.placed_at = now + cluster.unix_offset
         change_state(job, "placed", f"slots are free on {listed(nodes)}")
+        effects = [effect for node in sorted(former) for effect in cluster.stop_leftovers(job, node)]
         if job.tcp_store.address.port and job.tcp_store.node in nodes:
             return [*effects, *self._start_generation(now, job)]
         job.tcp_store.address, job.tcp_store.node = StoreAddress(), ""

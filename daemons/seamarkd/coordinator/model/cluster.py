@@ -308,8 +308,12 @@ class Cluster:
         return [NotifyFollowers(job.spec.name)] if job.followers else []
 
     def stop_leftovers(self, job: Job, node: str) -> list[Effect]:
-        """Stops workers of a job that may still run on a node where it has no slot any more."""
-        order = StopWorkers(0, job.spec.name, max(job.generation, 0), STOP_GRACE, final=True)
+        """Stops workers of a job that may still run on a node where it has no slot any more.
+
+        While a job that has run waits for hosts, the node keeps its fork server, which has the snapshots.
+        """
+        may_return = job.state == "PENDING" and job.generation >= 0 and node in job.places.former_nodes
+        order = StopWorkers(0, job.spec.name, max(job.generation, 0), STOP_GRACE, final=not may_return)
         return self.to_node(node, replace(order, succeeded=job.ending.outcome == "SUCCEEDED"))
 
     def roster(self, now: float, job: Job) -> Roster:
