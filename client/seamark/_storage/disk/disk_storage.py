@@ -301,6 +301,10 @@ class DiskStorage(Storage):
         # Unlike the writer, the ranks can make room on a full disk.
         if error:
             return error if self._directory.has_manifests else None
+        return self.send_last_outputs(step)
+
+    def send_last_outputs(self, step: int) -> str:
+        """Sends all hosts' files for the last step before SIGTERM ends the ranks. Returns any error. Collective."""
         with self._call.saving():
             return without_files(self._send_outputs_together(step, SAVE_TIMEOUT.read() / 2, hurries=True))
 
