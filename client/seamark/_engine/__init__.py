@@ -3,6 +3,8 @@
 Adapters report to a ``lifecycle``, whose transitions are a pure table in ``phases``. It holds a ``pending_state`` until
 the script reaches its position, and runs the ``duties`` before a step, one of which is the ``drill``.
 
+``prefetching`` starts before the script, and fetches the state that a host will probably need.
+
 ``resumable_run`` chooses where to resume from. Its subclass in ``training_run`` writes checkpoints, and stops on
 SIGTERM. ``save_schedule`` decides when a checkpoint is due. ``snapshots`` takes snapshots and runs the ranks' votes,
 and ``bad_steps`` keeps NaN out of snapshots. ``anchors`` keeps one from the start of an epoch.

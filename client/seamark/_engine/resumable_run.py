@@ -46,6 +46,7 @@ from seamark._storage.interface import Storage
 from seamark._storage.memory.budget import Concession, give_way_after_kill
 from seamark._storage.memory.index import SnapshotIndex
 from seamark._storage.memory.memory_storage import MemoryStorage
+from seamark._storage.prefetch.arrived import using_cache
 from seamark._torch.group import gather, on_all_ranks, own_rank
 from seamark._worker.activity.steps import STEPS
 from seamark._worker.activity.updates import UPDATES
@@ -221,13 +222,12 @@ class ResumableRun:
         self._clock = clock = StepClock(max_overhead, self.training.memory, save_every)
         STEPS.is_observed = True
         self._pacing = pacing = clock.pacing
-        self._memory.copy_interval = lambda seconds: pacing.failures.between_copies(seconds, pacing.longest)
         own = weakref.proxy(self)
         self._snapshots = Snapshots(
             self.call, self._memory, self._disk, guard, clock, lambda: (own.step, own.is_in_step)
         )
 
-        found = peers.read() or next(filter(None, (storage.read(state.packed) for storage in storages)), None)
+        found = peers.read() or self._read_first(storages, state)
         with_files = self._go_back_to_files(state, loaded_step, found.step) if found else None
         newest = with_files or found
         self._newest_step = newest.step if newest else 0
@@ -267,6 +267,10 @@ class ResumableRun:
         self.call.repeated_steps = max(0, peers.finished - self.step) if peers.finished else -1
         self._memory.map_slots_ahead(self.step)
         return found and found.with_own_metadata()
+
+    def _read_first(self, storages: Sequence[Storage], state: LoopState) -> Found | None:
+        with using_cache(self.training.memory):
+            return next(filter(None, (storage.read(state.packed) for storage in storages)), None)
 
     def _choose_state(self, newest: Found | None, state: LoopState, loaded_step: int) -> Found | None:
         """Returns the state to resume from, given the run's newest one."""

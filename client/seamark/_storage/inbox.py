@@ -55,7 +55,7 @@ class HostInbox:
         size, owner = min(self._end, sum(told[rank][1] for rank in near)), near[0]
         made = _new_file(size, 2 * self._end) if own_rank() == owner else None
         address = gather(None if made is None else (f"/proc/{os.getpid()}/fd/{made}", _identity(made)))[owner]
-        self._descriptor = _open(*address) if address and made is None else made
+        self._descriptor = open_file_of(*address) if address and made is None else made
         if self._descriptor is not None:
             weakref.finalize(self, os.close, self._descriptor)
         self.owners: list[int] = gather(own_rank() if self._descriptor is None else owner)
@@ -72,7 +72,7 @@ class OwnRegion:
     """Stands for a `Region` on a rank that can't use the host's file, and so fetches all that it needs itself."""
 
     def __init__(self, size: int) -> None:
-        self.writable = self.readable = _map(-1, 0, size, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
+        self.writable = self.readable = map_file(-1, 0, size, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
 
     def claim(self, start: int, size: int, *, waits: bool) -> bool:
         """Returns True, because no other process fills a range."""
@@ -90,8 +90,8 @@ class Region:
 
     def __init__(self, inbox: HostInbox, descriptor: int, start: int, size: int, marks: int) -> None:
         self._inbox, self._descriptor, self._start, self._marks = inbox, descriptor, start, marks
-        self.writable = _map(descriptor, start, size, mmap.MAP_SHARED)
-        self.readable = _map(descriptor, start, size, mmap.MAP_PRIVATE)
+        self.writable = map_file(descriptor, start, size, mmap.MAP_SHARED)
+        self.readable = map_file(descriptor, start, size, mmap.MAP_PRIVATE)
 
     def claim(self, start: int, size: int, *, waits: bool) -> bool:
         """Returns whether this process has to fill a range. ``waits`` is whether to wait for another one's claim."""
@@ -167,15 +167,15 @@ def _identity(file: int | str) -> tuple[int, int]:
     return status.st_dev, status.st_ino
 
 
-def _open(path: str, identity: tuple[int, int]) -> int | None:
-    """Opens another rank's file. Returns None if that rank is in another container, where its pid means nothing."""
+def open_file_of(path: str, identity: tuple[int, int]) -> int | None:
+    """Opens another process's file. Returns None if that has exited, or is in a container where its pid is another."""
     with contextlib.suppress(OSError):
         if _identity(path) == identity:
             return os.open(path, os.O_RDWR | os.O_CLOEXEC)
     return None
 
 
-def _map(descriptor: int, start: int, size: int, kind: int) -> memoryview:
+def map_file(descriptor: int, start: int, size: int, kind: int) -> memoryview:
     """Maps a file. Python's own mapping would keep a descriptor, by which a forked process would hold the file."""
     mapping = mmap.mmap(-1, size or 1, mmap.MAP_PRIVATE | _MAP_NORESERVE)
     _map_over(mapping, kind, descriptor, start)

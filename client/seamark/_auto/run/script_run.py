@@ -61,6 +61,7 @@ from seamark._base.exceptions import ABORT_EXIT_CODE, RestartAbort
 from seamark._base.job_settings import ACCEPT_DIFFERENCE, COPY_OUTPUTS
 from seamark._base.shown_paths import shown_path
 from seamark._base.user_code import calling_packages
+from seamark._engine.prefetching import prefetch_state
 from seamark._migrations.run import look_for_former_name
 from seamark._objects.locations import any_store
 from seamark._objects.store import StoreError, abort_after
@@ -233,6 +234,9 @@ class ScriptRun:
         may_resume = number and not has_begun and not is_other_program and self._argv[0] != "seamark._program"
         self._held = HeldFiles(self.directory, record) if may_resume else None
         self._take_over_files(earlier, states, is_in_memory=is_in_memory)
+
+        if may_resume and self._memory and all(note.name != UNPROTECTED for note in only(Note, earlier)):
+            prefetch_state(self._memory, number, next(iter(states), ""), is_in_memory=is_in_memory)
 
         self.travel = None
         if number and os.environ.get(CHECKPOINT_DIR):

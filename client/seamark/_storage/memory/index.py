@@ -2,7 +2,8 @@
 
 Each tensor is looked up by checksum in all snapshots of the step: the rank's own, that of a rank on the same host that
 stored it for both, or one on another host. A tensor that fails its checksum is treated as missing.
-What comes from another host or from a bucket comes once for each host, into its ``HostInbox``.
+What comes from another host or from a bucket comes once for each host, into its ``HostInbox``, unless it was
+prefetched.
 """
 
 from __future__ import annotations
@@ -30,6 +31,7 @@ from seamark._storage.memory.packing import ALIGNMENT, LARGE_STATE
 from seamark._storage.memory.retention import Kept, Version, restorable_among
 from seamark._storage.memory.sharing import RankHost, own_host, transfers_for
 from seamark._storage.memory.slots import SnapshotSlot, slots_in
+from seamark._storage.prefetch.arrived import prefetched
 from seamark._torch.group import barrier, decide, gather, own_rank
 from seamark._worker.connection.notices import tell_user
 from seamark._worker.host.host_memory import HostMemory
@@ -260,10 +262,13 @@ class SnapshotFinder:
 
     def _entries(self, on_host: OnHost, entries: Mapping[str, Entry]) -> dict[str, Any] | None:
         contents = dict.fromkeys(content for entry in entries.values() for content in entry.contents)
+        early = prefetched(contents)
+        self._has_received |= bool(early)
+        rest = [content for content in contents if content not in early]
         if self._is_remote:
-            on_host.download(contents)
-        found = self._obtain(on_host, contents, self._receive_for_host)
-        return None if found is None else state_of(entries, found.__getitem__)
+            on_host.download(rest)
+        found = self._obtain(on_host, rest, self._receive_for_host)
+        return None if found is None else state_of(entries, (found | early).__getitem__)
 
     def _obtain(self, on_host: OnHost, needed: Collection[Wanted], receive: Receive) -> Obtained | None:
         """Fetches the ``needed`` items locally or from other hosts. Returns None on all ranks if any is unavailable."""
