@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from pathlib import Path
 
 from seamark._base.cgroups import CGROUPS, OWN_CGROUP, hierarchies
@@ -16,13 +17,22 @@ class OomKills:
 
     def __init__(self, file: Path | None) -> None:
         self._file = file
-        self._last = _count_in(file)
+        self._explained = self._seen = _count_in(file)
 
     def rose(self) -> bool:
-        """Whether the counter has risen since the last call."""
-        before = self._last
-        self._last = _count_in(self._file)
-        return self._last > before
+        """Whether there is a kill that neither an earlier call nor `look` has explained."""
+        before = self._explained
+        self._explained = self._seen = _count_in(self._file)
+        return self._explained > before
+
+    def look(self, all_live: Callable[[], bool]) -> None:
+        """Puts the kills that the last look has seen down to other programs, if all workers have survived them.
+
+        The kernel counts a kill before it sends the signal, so a kill that is new in this look proves nothing yet.
+        """
+        if self._seen > self._explained and all_live():
+            self._explained = self._seen
+        self._seen = _count_in(self._file)
 
 
 def oom_kills() -> int:

@@ -199,6 +199,7 @@ class AgentShell:
         self._sockets.repeat(self._progress.report_progress)
         self._sockets.repeat(self._progress.look_for_hangs)
         self._sockets.repeat(self._code.look_at_all)
+        self._sockets.repeat(self._exits.look_at_oom_kills)
         if self._sockets.local_command is not None:
             self._sockets.repeat(self._check_master)
         self._sockets.repeat(self._jobs.directories.look)

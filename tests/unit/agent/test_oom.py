@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from seamark._base.oom_kills import OomKills, own_counter
 
 
@@ -32,3 +34,17 @@ def test_without_a_counter_no_kill_is_reported(tmp_path: Path) -> None:
     assert own_counter("0::/\n", tmp_path) is None
     assert not OomKills(None).rose()
     assert not OomKills(tmp_path / "gone").rose()
+
+
+@pytest.mark.parametrize(
+    ("all_live", "is_blamed"),
+    [([True], True), ([True, True], False), ([True, False, False], True), ([False, False, True], False)],
+)
+def test_a_kill_that_all_workers_have_survived_is_not_blamed(all_live, is_blamed, tmp_path):
+    file = tmp_path / "memory.events"
+    file.write_text("oom_kill 0\n")
+    counter = OomKills(file)
+    file.write_text("oom_kill 1\n")
+    for answer in all_live:
+        counter.look(lambda answer=answer: answer)
+    assert counter.rose() == is_blamed

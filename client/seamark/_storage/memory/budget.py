@@ -6,6 +6,7 @@ A worker calls `give_way_after_kill` before its script starts, so this module do
 from __future__ import annotations
 
 import contextlib
+import math
 import os
 import pickle
 import subprocess
@@ -29,6 +30,8 @@ FASTEST_GROWTH = 10e9
 SHORTEST_LOOK, LONGEST_LOOK = 0.05, 5.0
 """The limits of the seconds between two looks at the free memory."""
 
+KILLS = "kills for memory"
+"""The area with the number of kills that need no more action."""
 KILLED = "the kernel has killed a process for lack of memory"
 SHORT = "the host was running out of memory"
 NO_MEMORY = "an allocation for a snapshot has failed"
@@ -79,11 +82,15 @@ class MemoryBudget:
 
     Args:
         memory: the part of the host's memory whose snapshots count as used.
+
+    Attributes:
+        kills: tells the kills that this rank has survived.
     """
 
     def __init__(self, memory: HostMemory) -> None:
         self._memory, self._area = memory, memory.whole().area("concession")
         self._setting = SNAPSHOT_MEGABYTES.read()
+        self.kills = SurvivedKills(memory)
 
     @property
     def concession(self) -> Concession:
@@ -136,6 +143,29 @@ class MemoryBudget:
             self._area.write_header(pickle.dumps(self.concession._replace(**changes)))
 
 
+class SurvivedKills:
+    """Keeps `give_way_after_kill` from acting on a kill after which this rank has trained on.
+
+    The kernel has then killed another program, and a later failure has another cause.
+    """
+
+    def __init__(self, memory: HostMemory) -> None:
+        self._memory = memory.whole()
+        self._kills = oom_kills()
+        self._survived_at = math.inf
+
+    def look(self, steps: int) -> None:
+        """Reads the kernel's count, when this process has finished so many ``steps``."""
+        if steps >= self._survived_at:
+            self._survived_at = math.inf
+            with (counter := self._memory.area(KILLS)).held():
+                counter.write_header(b"%d" % max(self._kills, int(counter.read_header() or 0)))
+        if (kills := oom_kills()) > self._kills:
+            self._kills = kills
+            # The step that is under way may end without the victim.
+            self._survived_at = steps + 2
+
+
 def give_way_after_kill(memory: HostMemory | None = None) -> None:
     """Frees all snapshots of this host if the kernel has killed for lack of memory since the last call.
 
@@ -145,7 +175,7 @@ def give_way_after_kill(memory: HostMemory | None = None) -> None:
     if (memory := memory or host_memory()) is None:
         return
     memory = memory.whole()
-    with contextlib.suppress(OSError), (counter := memory.area("kills for memory")).held():
+    with contextlib.suppress(OSError), (counter := memory.area(KILLS)).held():
         kills = oom_kills()
         known = int(counter.read_header() or kills)
         slots = [area for name, area in memory.areas().items() if f"/{SNAPSHOT}" in name]

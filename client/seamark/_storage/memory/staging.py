@@ -155,6 +155,7 @@ def _watch(staging: Staging, budget: MemoryBudget, has_ended: threading.Event) -
     margin = 0.0
     with contextlib.suppress(OSError, ReferenceError):
         while not has_ended.wait(seconds_to_next_look(margin)):
+            budget.kills.look(STEPS.ended)
             if (margin := budget.margin()) < 0 and staging.has_no_free_buffer():
                 budget.save_snapshots()
                 margin = budget.margin()

@@ -21,6 +21,7 @@ from seamarkd.agent.actions.running_jobs import AgentContext, RunningJob
 from seamarkd.agent.host.error_files import take_error
 from seamarkd.agent.host.log_files import failure_log
 from seamarkd.agent.keeper.base.memory import DEBUGGER_QUIT, has_flag
+from seamarkd.agent.keeper.base.processes import is_dying
 from seamarkd.agent.keeper.base.requests import STORE_SLOT
 from seamarkd.agent.rules.effects import ToCoordinator
 from seamarkd.agent.rules.state import Worker
@@ -28,6 +29,8 @@ from seamarkd.agent.rules.workers import hung_at_exit
 from seamarkd.common.worker_exits import UNKNOWN_STATUS, launcher_status
 
 log = logging.getLogger(__name__)
+
+OOM_LOOK_INTERVAL = 1.0
 
 
 class Exits:
@@ -114,6 +117,17 @@ class Exits:
                 worked=worked,
             )
         )
+
+    def look_at_oom_kills(self) -> float:
+        """Forgets the kills for memory that have hit no worker. Returns the seconds until the next look."""
+        self._oom_kills.look(self._all_live)
+        return OOM_LOOK_INTERVAL
+
+    def _all_live(self) -> bool:
+        workers = [worker for running in self._jobs.values() for worker in running.workers.values()]
+        pids = [worker.handle.process.pid for worker in workers]
+        pids += [rank.listed.pid for worker in workers for rank in worker.launched.living()]
+        return not any(worker.launched.failure for worker in workers) and not any(map(is_dying, pids))
 
     def unseen(self, job: str, worker: Worker) -> None:
         """Reports a worker that exited while neither its fork server nor an agent was running."""

@@ -236,3 +236,18 @@ def test_a_failed_allocation_fails_no_rank(error, place, memory, plain, monkeypa
     assert train(None, then=then)[0] == plain
     assert held(memory) == 0
     assert "because an allocation for a snapshot has failed" in caplog.text
+
+
+@pytest.mark.parametrize(("steps_after_kill", "is_kept"), [(1, False), (2, True)])
+def test_a_kill_for_memory_after_which_the_rank_has_trained_on_frees_nothing(
+    steps_after_kill, is_kept, memory, room, tmp_path, monkeypatch
+):
+    with pytest.raises(Fault):
+        train(tmp_path, then=fail_in(5))
+    survived = budget.SurvivedKills(memory)
+    kills = budget.oom_kills() + 1
+    monkeypatch.setattr(budget, "oom_kills", lambda: kills)
+    survived.look(5)
+    survived.look(5 + steps_after_kill)
+    budget.give_way_after_kill()
+    assert bool(held(memory)) == is_kept
