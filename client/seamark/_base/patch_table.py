@@ -115,6 +115,10 @@ PERMANENT = (
     Patch(f"{_DATA}._utils.fetch.{{_MapDatasetFetcher.fetch,_IterableDatasetFetcher.fetch}} "
           f"{_DATA}._utils.worker._IterableDatasetStopIteration", "_torch/data_loader.py", When.LOADER,
           "Report each worker's state and the end of its stream."),
+    Patch("multiprocessing.popen_fork.Popen.__init__ os.kill", "_torch/loader_sigterm.py", When.SNAPSHOTS,
+          "Keep loader workers alive after SIGTERM, unless their rank sends it, which then becomes `SIGRTMIN+9`."),
+    Patch(f"{_DATA}._utils.signal_handling._set_worker_signal_handlers signal.signal", "_torch/loader_sigterm.py",
+          When.LOADER, "Wait for the rank's end after SIGTERM, unless the script has a handler."),
     Patch("torch.nn.parallel.DistributedDataParallel._distributed_broadcast_coalesced",
           "_worker/activity/compute_time.py", When.SNAPSHOTS,
           "Separate compute time from waiting, to find slow ranks."),

@@ -26,6 +26,7 @@ from seamark._state.loaders.workers import States, Workers, without_changes
 from seamark._state.random_numbers import put_back_random_numbers
 from seamark._state.variables.kinds import attributes_of
 from seamark._torch import data_loader
+from seamark._torch.loader_sigterm import keep_workers_at_sigterm
 
 BRIEF_BYTES = 1 << 20
 
@@ -73,6 +74,7 @@ _unclaimed: list[tuple[SavedWorkers, list[weakref.ref[Any]]]] = []
 def watch_loaders() -> None:
     """Patches DataLoader so that a `Pass` tracks every later pass."""
     data_loader.watch_loaders(_begin_pass, _name_other_kind)
+    keep_workers_at_sigterm()
     for loader in living_loaders():
         if data_loader.persistent_iterator(loader) is not None and type(loader).__iter__ is DataLoader.__iter__:
             _know(loader)
