@@ -19,7 +19,7 @@ from statistics import median
 
 import click
 
-import whole_run
+import local_disk
 from estimate import Speeds, estimated
 from harness import command as options
 from harness import gpu_workload, privacy
@@ -27,8 +27,8 @@ from harness.lost_time import DAY, HOUR, Costs, Plan
 from harness.lost_time_report import markdown_table, percent, span
 from harness.provenance import REPOSITORY
 from harness.systems import TRAINING
+from local_disk import Record
 from seamark._base.free_memory import free_bytes
-from whole_run import Record
 
 SYSTEMS = ("nothing", "seamark", "dcp")
 TRIAL = Plan(interval=1, warm_up=2, steady=3, after_kill=1, faults=0)
@@ -171,7 +171,7 @@ def progress(name: str, steps: int, reports: Path) -> Iterator[None]:
 def train(report: Report, system: str, plan: Plan, settings: Record, directory: Path) -> Record:
     """One run. If it fails, the report gets the end of its output."""
     with progress(directory.name, plan.steps, directory / "reports/0.jsonl"):
-        run = whole_run.train(system, sys.executable, plan, settings, directory)
+        run = local_disk.train(system, sys.executable, plan, settings, directory)
     if "error" in run:
         run["error"] = report.redacted(run["error"])
         lines = (directory / "log").read_text(errors="replace").splitlines()
@@ -220,7 +220,7 @@ def try_sizes(report: Report, gpus: Record, work: Path, most: float) -> tuple[Re
         model = gpu_workload.model_for(ranks, share * most)
         state = model.parameters * gpu_workload.STATE_BYTES // ranks
         click.echo(title := f"{model.parameters:,} parameters on {ranks} GPUs, {state / 1e9:.2g} GB for each rank")
-        settings = {"title": title, "model": None, "ranks": ranks, "state": state, "dtype": dtype, **model._asdict()}
+        settings = {"title": title, "ranks": ranks, "state": state, "dtype": dtype, **model._asdict()}
         trial = train(report, "nothing", TRIAL, settings | {"longest_step": 120.0}, work / f"trial-{number}")
         is_too_large = "out of memory" in (work / f"trial-{number}/log").read_text(errors="replace")
         if not is_too_large and trial.get("gpu_bytes", 0) <= FULLEST * gpus["free"]:
@@ -241,7 +241,7 @@ def run_benchmark(report: Report, gpus: Record, work: Path, gigabytes: float | N
     ranks, state = settings["ranks"], settings["state"]
     step = median(each.seconds for each in trial["steps"][TRIAL.warm_up :])
     speed = disk_speed(work, min(ranks * state, 2e9))
-    plan = (whole_run.QUICK_PLAN if quick else gpu_workload.plan_for(ranks, state, step, speed)).times(longer)
+    plan = (local_disk.QUICK_PLAN if quick else gpu_workload.plan_for(ranks, state, step, speed)).times(longer)
     settings |= {"save_every": round((plan.interval - 1) * step, 1), "longest_step": 10.0 + 5 * step}
     seconds = len(SYSTEMS) * (trial["seconds"] + plan.steps * step)
     click.echo(
@@ -253,16 +253,16 @@ def run_benchmark(report: Report, gpus: Record, work: Path, gigabytes: float | N
         runs[system] = train(report, system, plan, settings, work / system)
         if "error" in runs["nothing"]:
             break
-    workload = {"name": "gpus", "settings": settings, "rounds": [{"plan": dataclasses.asdict(plan), "runs": runs}]}
-    systems, errors = whole_run.evaluate(workload)
+    workload = {"settings": settings, "rounds": [{"plan": dataclasses.asdict(plan), "runs": runs}]}
+    systems, errors = local_disk.evaluate(workload)
     report.results["benchmark"] = "FAILED" if errors else "passed"
-    tables = [whole_run.described(workload, systems, errors)]
+    tables = [local_disk.described(workload, systems, errors)]
     if not errors:
         speeds = Speeds(gpus["gpu_memory"], gpus["to_host"], ranks * state / speed)
         tables.append(comparison(state, speeds, systems["seamark"][0], systems["dcp"][0]))
     click.echo("\n" + "\n\n".join(tables))
-    # With these, the tables can be made again: whole_run.py --redraw.
-    samples = json.dumps({"workloads": [workload]}, separators=(",", ":"))
+    # With these, the tables can be made again: local_disk.py --redraw.
+    samples = json.dumps({"workload": workload}, separators=(",", ":"))
     report.sections += [*tables, f"<details><summary>All samples</summary>\n\n```json\n{samples}\n```\n</details>"]
 
 

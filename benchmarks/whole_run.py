@@ -1,465 +1,237 @@
-"""The time that a run loses to protection and faults: an unchanged script with ``--auto-resume``, and its peers."""
+"""A race on two hosts with slow shared storage: what a kill, a lost host and a preemption cost, and what 30 days do.
+
+An unchanged script with --auto-resume runs beside the same training with dcp.async_save. This needs root, iproute2 and
+SeaweedFS.
+
+\b
+Examples:
+  python benchmarks/whole_run.py --quick                             does it run here?
+  python benchmarks/whole_run.py --json whole_run.json               all races; the same command continues them
+  python benchmarks/whole_run.py --systems seamark --faults lost --rounds 1 --slowdowns 1 --work-dir logs
+  python benchmarks/whole_run.py --redraw whole_run.json             the tables, without a new run
+"""
 
 from __future__ import annotations
 
-import dataclasses
 import itertools
 import json
 import math
 import os
 import shutil
 import sys
+import threading
 import time
-from collections.abc import Iterator, Mapping, Sequence
-from importlib import metadata, util
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
 from pathlib import Path
-from statistics import fmean
 from typing import Any
 
 import click
 import psutil
 
 from harness import command as options
-from harness import floor
-from harness.lost_time import STALLS, TIMEOUT_AS_RUN, Costs, Plan, Step, costs
-from harness.lost_time_report import NAMES, Systems, chart, floor_table, paragraphs
-from harness.processes import Command, Job, SystemFailed, end_descendants
 from harness.provenance import REPOSITORY
-from harness.replica_groups import STOP_DEADLINE, seamark_sources
-from harness.systems import TRAINING
-from seamark._storage.host_plan import MAIN_SHARE
+from race import report, rules
+from race.rules import ALL, FAULTS, Conditions
+from race.running import Entry, Record, reference, run_race
 
-Record = dict[str, Any]
+sys.path.append(str(REPOSITORY / "tests"))
+from support.buckets import seaweedfs
+from support.machines import can_have_machines
 
-USUAL = {"ranks": 2, "longest_step": 10.0}
-"""What a workload has unless it says otherwise. A run whose steps take longer, on average, has failed."""
-MODEL = "HuggingFaceTB/SmolLM2-135M"
-SLEEPING = {"model": None, "slow_snapshot": 1.0, "slow_steps": 5}
-"""What the workloads that sleep have in common. Four slow snapshots end the phase with a snapshot in each step."""
-# The warm-up has two saves of a peer, which make its buffers. Each fault is halfway between two saves.
-WORKLOADS: dict[str, tuple[Plan, Record]] = {
-    "large": (
-        Plan(interval=4, warm_up=10, steady=20, after_kill=4, faults=5),
-        SLEEPING | {"title": "400 MB for each rank, steps of 1 s", "megabytes": 400, "sleep": 1.0, "save_every": 1},
-    ),
-    "short": (
-        Plan(interval=40, warm_up=100, steady=240, after_kill=40, faults=5),
-        SLEEPING
-        | {"title": "100 MB for each rank, steps of 25 ms", "megabytes": 100, "sleep": 0.024, "save_every": 0.7},
-    ),
-    "ddp": (
-        Plan(interval=6, warm_up=15, steady=30, after_kill=6, faults=5),
-        SLEEPING
-        | {"title": "DDP with 200 MB, steps of 250 ms", "megabytes": 200, "sleep": 0.25, "save_every": 1}
-        | {"is_replicated": True},
-    ),
-    "finetuning": (
-        Plan(interval=8, warm_up=20, steady=32, after_kill=8, faults=1),
-        {"title": "SmolLM2-135M with FSDP2", "model": MODEL, "tokens": 64, "save_every": 30},
-    ),
+QUICK = Conditions(megabytes=16, write=8.0, link=1.0, step=0.25, stall=0.05, setup=3.0, machine=2.0, notice=5.0)
+CONDITIONS = {
+    "megabytes": "The state of each host, a multiple of 4.",
+    "write": "Seconds in which a host writes its state to the storage, or reads it.",
+    "link": "Seconds in which a host sends its state to the other one.",
+    "step": "Seconds of a step.",
+    "stall": "Seconds for which a copy of the state blocks either system.",
+    "setup": "Seconds from the script's imports to its first step.",
+    "machine": "Seconds until a new machine is there.",
+    "notice": "Seconds from SIGTERM to the end of a preempted machine.",
 }
-ONCE = ("nothing", "torch.save")
-"""The systems that have only one round. Their noise is small beside the 30 minutes between two saves."""
-PAIRS, BYTES_OF_PAIR = 3, 2.2e9
-"""The jobs with Seamark, and as many without, that measure a workload's floor. Equal processes differ in speed."""
-ENDLESS = Plan(interval=10**6, warm_up=10**6, steady=0, after_kill=1, faults=0)
-SPARE_SECONDS = 30.0
-"""What --minutes leaves for ending the last run, and for the tables."""
-QUICK_PLAN = Plan(interval=2, warm_up=1, steady=6, after_kill=2, faults=1)
-# glibc then keeps freed memory, as torch does on a GPU. New pages for each step's gradients make it slow and uneven.
-KEEP_MEMORY = {"MALLOC_MMAP_MAX_": "0", "MALLOC_TRIM_THRESHOLD_": str(2**40)}
-EXAMPLES = """\b
-Examples:
-  python benchmarks/whole_run.py --quick --workloads large       does it run here?
-  python benchmarks/whole_run.py --workloads large,short,ddp --full-rounds 1 --minutes 33 --json whole_run.json
-  python benchmarks/whole_run.py --workloads short --rounds 6    smaller errors
-  python benchmarks/whole_run.py --redraw whole_run.json --svg whole_run.svg
-"""
+LONGEST_TRAINING = 1500.0
+"""The seconds of steps that a race can have."""
+STAGGER = 15.0
+"""The seconds between the starts of two races, so that their imports don't meet."""
+MEMORY = {"seamark": (1.85e9, 12), "dcp": (1.3e9, 6)}
+"""What a race takes: the bytes of its programs, and the copies of a host's state."""
+RESERVE = 3.5e9
+"""The bytes for the storage server, and those that must be free, because Seamark would otherwise hold fewer copies."""
 
 
-def prepare_finetuning(model: str, directory: Path) -> str:
-    """Downloads the model and tokenizes the manual, so that no restart waits for either. Returns the model's path."""
-    from huggingface_hub import snapshot_download
-    from tokenizers import Tokenizer
-
-    path = snapshot_download(model, allow_patterns=["*.json", "model.safetensors"])
-    text = "\n".join(page.read_text() for page in sorted((REPOSITORY / "docs").rglob("*.md")))
-    (directory / "tokens.json").write_text(json.dumps(Tokenizer.from_file(f"{path}/tokenizer.json").encode(text).ids))
-    return path
+def condition_options[F: Callable[..., Any]](command: F) -> F:
+    """Adds an option for each of the `Conditions`."""
+    for name, meaning in reversed(CONDITIONS.items()):
+        usual = getattr(Conditions(), name)
+        kind = click.IntRange(4) if isinstance(usual, int) else click.FloatRange(0, min_open=True)
+        command = click.option(f"--{name}", type=kind, help=f"{meaning}  [default: {usual:g}]")(command)
+    return command
 
 
-def launch(system: str, python: str, plan: Plan, settings: Record, first_step: int = 0) -> Command:
-    """The command of one job of a training, which begins near ``first_step``."""
-    told = json.dumps(
-        {**settings, "interval": plan.interval, "steps": plan.steps, "faults": plan.kinds, "timeout": TIMEOUT_AS_RUN}
-    )
-    ranks = settings["ranks"]
-    job = ["--standalone", "--nproc-per-node", str(ranks), "--max-restarts", str(ranks * plan.faults)]
-    job += [str(TRAINING / "train_whole_run.py"), system, told]
-    environment = KEEP_MEMORY if settings["model"] else {}
-    if system == "seamark":
-        if not first_step and plan.faults:
-            # By default, the first checkpoint would come after minutes. The later jobs have the default interval.
-            environment = environment | {"SEAMARK_SAVE_EVERY": str(settings["save_every"])}
-        if next((kind for step, kind in plan.kinds.items() if step > first_step), "") in STALLS:
-            timeouts = ("SEAMARK_DEADLOCK_TIMEOUT", "SEAMARK_WAIT_TIMEOUT")
-            environment = environment | dict.fromkeys(timeouts, str(TIMEOUT_AS_RUN))
-        return Command([python, "-m", "seamarkd.cli", "run", "--auto-resume", *job], environment | seamark_sources())
-    # With one store for all restarts, new workers may read the addresses of their predecessors, and hang.
-    environment = environment | {"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1"}
-    # lm-resiliency writes four states after SIGTERM, for which torchrun's usual 30 s can be too few.
-    environment["TORCH_ELASTIC_SHUTDOWN_TIMEOUT"] = "120"
-    return Command([python, "-m", "torch.distributed.run", "--local-addr", "127.0.0.1", *job], environment)
+def entries(plan: Record, pythons: Mapping[str, str]) -> Iterator[tuple[Record, Entry]]:
+    """Yields the key and the entry of each race, the longest first."""
+    conditions = Conditions(**plan["conditions"])
+    rounds = enumerate(rules.phases(plan["rounds"], plan["seed"]))
+    for slowdown, system, (number, phases) in itertools.product(sorted(plan["slowdowns"])[::-1], pythons, rounds):
+        # The peer keeps nothing on a host, so the preemption of both hosts is the same for it as that of one.
+        faults = {kind: phases[kind] for kind in plan["faults"] if kind != ALL or system == "seamark"}
+        slower = conditions._replace(write=conditions.write * slowdown)
+        key = {"system": system, "slowdown": slowdown, "round": number}
+        yield key, Entry(system, pythons[system], slower, plan["steps"], faults)
 
 
-def steps_of(lines: Sequence[Record]) -> list[Record]:
-    """A rank's reports of steps, each with whether the report of a snapshot precedes it."""
-    return [
-        line | {"has_snapshot": "snapshot" in before}
-        for before, line in itertools.pairwise([{}, *lines])
-        if "step" in line
-    ]
+def earlier_races(path: Path | None, plan: Record) -> list[Record]:
+    """Returns the races in the result file of an earlier run that need not be repeated."""
+    if path is None or not path.exists():
+        return []
+    earlier = read_result(path)
+    if earlier["plan"] != plan:
+        raise click.UsageError(f"{path} has the races of other options: remove it, or choose another file")
+    return [race for race in earlier["races"] if not report.problem_of(race, earlier["reference"])]
 
 
-def finished_steps(by_rank: Sequence[Sequence[Record]], launched: float, faults: int) -> list[Step]:
-    """Joins the ranks' `steps_of`. Raises SystemFailed if the run had other restarts than the planned ones."""
-    restarts = max(len({line["pid"] for line in lines}) for lines in by_rank) - 1
-    if restarts != faults or len({tuple(line["step"] for line in lines) for lines in by_rank}) > 1:
-        raise SystemFailed(f"not the planned run: {restarts} restarts for {faults} faults; --work-dir keeps the logs")
-    return [
-        Step(
-            now[0]["step"],
-            round(max(line["at"] for line in now) - max(line["at"] for line in before), 5),
-            round(fmean(line["work"] for line in now), 5),
-            now[0]["has_snapshot"],
-        )
-        for before, now in itertools.pairwise([[{"at": launched}], *zip(*by_rank, strict=True)])
-    ]
-
-
-def read_reports(directory: Path, ranks: int) -> list[list[Record]]:
-    """The complete lines that each rank has reported."""
-    files = [(directory / f"reports/{rank}.jsonl").read_text() for rank in range(ranks)]
-    return [[json.loads(line) for line in file.split("\n")[:-1]] for file in files]
-
-
-def wait_for_mark(job: Job, mark: Path, deadline: float) -> None:
-    """Waits until the training has come to a fault that takes its whole job."""
-    while not mark.exists():
-        job.check_alive()
-        if time.monotonic() > deadline:
-            raise SystemFailed(f"has not come to {mark.name} in time: {job.last_words()}")
-        time.sleep(0.1)
-
-
-def train(system: str, python: str, plan: Plan, settings: Record, directory: Path, limit: float = math.inf) -> Record:
-    """One whole run of at most ``limit`` seconds: its steps and each rank's final bits, or its error."""
-    settings = USUAL | settings
-    limit = min(limit, 120.0 * (1 + plan.faults) + settings["longest_step"] * plan.steps)
-    launched, job = time.monotonic(), Job([launch(system, python, plan, settings)], directory)
+def read_result(path: Path) -> Record:
+    """Returns the content of a result file."""
     try:
-        for step, kind in plan.kinds.items() if system != "nothing" else ():
-            if kind in ("preemption", "lost host"):
-                wait_for_mark(job, directory / f"failed-{step}", launched + limit)
-                job.stop(min(120.0, launched + limit - time.monotonic())) if kind == "preemption" else end_descendants()
-                command = launch(system, python, plan, settings, step)
-                environment = {**command.environment, "BENCHMARK_REPORTS": str(directory / "reports")}
-                again = Command(["env", "--chdir", str(directory), *command.arguments], environment)
-                job = Job([again], directory.with_name(f"{directory.name}-{step}"))
-        job.wait(launched + limit - time.monotonic())
-        by_rank = read_reports(directory, settings["ranks"])
-        steps = finished_steps([*map(steps_of, by_rank)], launched, 0 if system == "nothing" else plan.faults)
-        waits = [line["waits_before"] for line in by_rank[0] if "waits_before" in line]
-        return {
-            "seconds": time.monotonic() - launched,
-            "bits": [lines[-1]["bits"] for lines in by_rank],
-            "gpu_bytes": max(lines[-1]["gpu_bytes"] for lines in by_rank),
-            "waits": sum(plan.warm_up <= step < plan.warm_up + plan.steady for step in waits),
-            "steps": steps,
-        }
-    except (SystemFailed, OSError, LookupError) as error:
-        return {"error": str(error)}
-    finally:
-        job.stop(STOP_DEADLINE)
-        # The next system must not pay for the writes of this one.
-        shutil.rmtree(directory / "ckpt", ignore_errors=True)
-        os.sync()
+        result = json.loads(path.read_text())
+        return {key: result[key] for key in ("plan", "reference", "races")}
+    except (ValueError, KeyError, TypeError):
+        raise click.UsageError(f"{path} is no result of this benchmark: write one with --json") from None
 
 
-def start_pairs(name: str, settings: Record, pairs: int, directory: Path) -> list[tuple[Job, ...]]:
-    """Starts so many jobs with Seamark, each with its control."""
-    return [
-        tuple(
-            Job([launch(system, sys.executable, ENDLESS, settings)], directory / f"{name}-{system}-{number}")
-            for system in ("seamark", "nothing")
-        )
-        for number in range(pairs)
-    ]
+def memory_of(entry: Entry) -> float:
+    """Returns the bytes that a race takes."""
+    programs, copies = MEMORY[entry.system]
+    return programs + copies * entry.conditions.size
 
 
-def wait_until_calm(jobs: Sequence[Job], seconds: float, deadline: float) -> None:
-    """Waits until each of Seamark's jobs has had no snapshot for so many seconds, or until the deadline."""
-    while (now := time.monotonic()) < deadline:
-        latest = [floor.last_snapshot(read_reports(job.directory, USUAL["ranks"])) or now for job in jobs]
-        if now >= max(latest) + seconds:
-            return
-        time.sleep(min(max(latest) + seconds, deadline) - now)
+def run_races(
+    waiting: Sequence[tuple[Record, Entry]], memory: float, work: Path, port: int, keep: Callable[[Record], None]
+) -> None:
+    """Runs as many races side by side as fit into ``memory`` bytes, and passes each result to ``keep``."""
+    stop = threading.Event()
+    began = time.monotonic()
 
+    def race(key: Record, entry: Entry) -> Record:
+        name = report.name_of(key)
 
-def measure_floors(workloads: Mapping[str, Record], pairs: int, scale: float, directory: Path) -> dict[str, Record]:
-    """The pairs of jobs of each workload, and the errors of those that have failed.
+        def tell(line: str) -> None:
+            click.echo(f"{time.monotonic() - began:4.0f} s  {name}  {line}", err=True)
 
-    All run at the same time. The main threads of a workload share one core, so its speed is the same for them.
-    ``scale`` multiplies the measured times.
-    """
-    directory.mkdir()
-    settling, settled = min(scale, 1.0) * floor.SETTLING, scale * floor.SETTLED
-    # The last step that begins in the measured time has to end.
-    calm = settling + settled + 3.0
-    # With this cost, the default schedule leaves more than that time between two snapshots, as in an old run.
-    slow_snapshot = 1.3 * MAIN_SHARE * calm
-    cores, ranks = sorted(os.sched_getaffinity(0)), 2 * pairs * len(workloads) * USUAL["ranks"]
-    jobs: dict[str, list[tuple[Job, ...]]] = {}
-    failure = ""
-    try:
-        for index, (name, settings) in enumerate(workloads.items()):
-            sharing = {"core": cores[index % len(cores)], "from": 1, "ranks": ranks}
-            # A step between two snapshots touches none of the bytes, and so many jobs need the memory.
-            small = {"megabytes": 5, "slow_snapshot": slow_snapshot, "slow_steps": ENDLESS.steps, "sharing": sharing}
-            jobs[name] = start_pairs(name, USUAL | settings | small, pairs, directory)
-        all_pairs = [*itertools.chain(*jobs.values())]
-        deadline = time.monotonic() + 60.0 + 5.0 * ranks
-        while len(list(directory.glob("ready-*"))) < ranks:
-            for job in itertools.chain(*all_pairs):
-                job.check_alive()
-            if time.monotonic() > deadline:
-                raise SystemFailed("the jobs have not started in time")
-            time.sleep(0.5)
-        wait_until_calm([ours for ours, _ in all_pairs], calm, time.monotonic() + 1.5 * calm + 30.0)
-    except SystemFailed as error:
-        failure = str(error)
-    finally:
-        end_descendants()
-    if failure:
-        return {name: {"pairs": [], "errors": [failure]} for name in workloads}
-    return {name: compare_pairs(started, settling, settled) for name, started in jobs.items()}
+        tell("starts")
+        result = run_race(entry, work / name, port, stop, tell)
+        tell(result.get("error", "has ended"))
+        return key | result
 
-
-def compare_pairs(jobs: Sequence[Sequence[Job]], settling: float, settled: float) -> Record:
-    """One workload's result of `measure_floors`."""
-    pairs, errors = [], []
-    for both in jobs:
+    todo = [*waiting]
+    running: dict[Future[Record], float] = {}
+    with ThreadPoolExecutor(len(todo) or 1) as pool:
         try:
-            pairs.append(floor.pair(*(read_reports(job.directory, USUAL["ranks"]) for job in both), settling, settled))
-        except ValueError as error:
-            errors.append(f"{both[0].directory.name}: {error}")
-    return {"pairs": pairs, "errors": errors}
+            while todo or running:
+                room = memory - sum(running.values()) if running else math.inf
+                if fitting := next((each for each in todo if memory_of(each[1]) <= room), None):
+                    todo.remove(fitting)
+                    running[pool.submit(race, *fitting)] = memory_of(fitting[1])
+                for future in wait(running, STAGGER, FIRST_COMPLETED).done:
+                    del running[future]
+                    keep(future.result())
+        finally:
+            stop.set()
 
 
-def pairs_of(workload: Record) -> list[floor.Pair]:
-    """The pairs of jobs that have measured a workload's floor."""
-    stored = workload.get("floor", {}).get("pairs", ())
-    return [floor.Pair(floor.CpuPerStep(*ours), floor.CpuPerStep(*control), steps) for ours, control, steps in stored]
+def check_machine() -> None:
+    """Raises a ClickException that says what this machine lacks."""
+    if reason := can_have_machines():
+        raise click.ClickException(f"the race {reason}")
+    if not all(map(shutil.which, ("weed", "ip", "tc"))):
+        raise click.ClickException("the race needs iproute2, and SeaweedFS: scripts/provision.sh seaweedfs -- COMMAND")
 
 
-def has_started_over(run: Record) -> bool:
-    """Whether a system had nothing to resume from. lm-resiliency has written nothing when its host is lost."""
-    return sum(number == 0 for number, *_ in run.get("steps", ())) > 1
+def parse_slowdowns(_context: click.Context, _parameter: click.Parameter, value: str | None) -> list[float] | None:
+    """Returns the factors of ``--slowdowns``."""
+    factor = click.FloatRange(0, min_open=True)
+    return None if value is None else sorted(set(map(factor, value.split(","))))
 
 
-def reference_of(workload: Record, plan: Plan, run: Record) -> str:
-    """The workload's key for the right bits of a run, or "" if they are those of the run without protection.
-
-    A run with fewer faults has fewer steps, and one that starts over after its first fault begins with other values.
-    """
-    is_short = plan != Plan(**workload["rounds"][0]["plan"])
-    parts = ["of_short_run"] * is_short + ["after_new_start"] * has_started_over(run)
-    return "_".join(["bits", *parts]) if parts else ""
-
-
-def evaluate(workload: Record) -> tuple[Systems, list[str]]:
-    """The costs in each round that has ended well, and what went wrong. Wrong bits exclude all rounds of a system."""
-    found: dict[str, list[Costs]] = {}
-    errors = [f"the floor: {error}" for error in workload.get("floor", {}).get("errors", ())]
-    wrong, precise = set(), {}
-    if pairs := pairs_of(workload):
-        precise["in_each_step"] = fmean(pair.floor for pair in pairs)
-        precise["after_copy"] = max(0.0, fmean(pair.after_snapshot for pair in pairs))
-    for turn in workload["rounds"]:
-        plain = workload["rounds"][0]["runs"].get("nothing", {"error": "it has not run"})
-        for system, run in turn["runs"].items():
-            plan = Plan(**turn["plan"] | {"faults": run.get("faults", turn["plan"]["faults"])})
-            if error := run.get("error") or plain.get("error"):
-                errors.append(f"{system}: {error}")
-            elif run["bits"] != (workload.get(key) if (key := reference_of(workload, plan, run)) else plain["bits"]):
-                errors.append(f"{system}: the final bits differ from those of the run without protection")
-                wrong.add(system)
-            elif system != "nothing":
-                both = ([Step(*step) for step in each["steps"]] for each in (plain, run))
-                kind = {"is_peer": system != "seamark", "is_tuned": system != "torch.save"}
-                try:
-                    measured = costs(plan, *both, **kind, **precise)
-                except ValueError as reason:
-                    errors.append(f"{system}: {reason}")
-                else:
-                    found.setdefault(system, []).append(measured)
-    return {system: found[system] for system in NAMES if system in found and system not in wrong}, errors
-
-
-def described(workload: Record, systems: Systems, errors: Sequence[str]) -> str:
-    """The Markdown for what `evaluate` has found."""
-    settings, pairs = workload["settings"], pairs_of(workload)
-    said = [f"### {settings['title']}"]
-    if systems:
-        said.append(
-            f"A step without protection takes {next(iter(systems.values()))[0].step:.3f} s. "
-            "Each system in the tables ends with the bits of a run without protection."
-        )
-        said += paragraphs(systems, pairs)
-    if pairs:
-        said.append(floor_table(pairs))
-    said += [
-        f"{system} waited {run['waits']} times for the save before, which overstates its cost: use --longer."
-        for turn in workload["rounds"]
-        for system, run in turn["runs"].items()
-        if run.get("waits")
-    ]
-    return "\n\n".join([*said, *(f"FAILED {error}" for error in errors)])
-
-
-def show(workloads: Sequence[Record], svg_path: Path | None) -> bool:
-    """Prints the Markdown, and draws the chart. Returns whether something has failed."""
-    panels, failed = {}, False
-    for workload in workloads:
-        systems, errors = evaluate(workload)
-        if systems:
-            panels[workload["settings"]["title"]] = systems
-        click.echo("\n" + described(workload, systems, errors))
-        failed |= bool(errors)
-    if svg_path is not None:
-        svg_path.write_text(chart(panels))
-    return failed
-
-
-def order_of_runs(names: Sequence[str], systems: Sequence[str], rounds: int) -> Iterator[tuple[str, int, str]]:
-    """Yields the workload, the round and the system of each run. What a stop would lose first matters least."""
-    repeated = [system for system in systems if system not in ONCE]
-    for number, name in itertools.product(range(rounds), names):
-        # The order alternates, so that a drift of the machine meets all systems alike.
-        for system in repeated[:: -1 if number % 2 else 1] if number else ["nothing", *repeated]:
-            yield name, number, system
-    yield from ((name, 0, "torch.save") for name in names if "torch.save" in systems)
-
-
-def add_run(
-    workload: Record, number: int, system: str, python: str, work: Path, *, full_rounds: int, deadline: float
-) -> str:
-    """Adds a run to a round of the workload, if the time that is left seems enough. Returns a line of progress.
-
-    Once a system has had all faults in ``full_rounds`` runs, its only fault is a kill.
-    """
-    name, turns, settings = workload["name"], workload["rounds"], workload["settings"]
-    full = plan = Plan(**turns[number]["plan"])
-    done = [(each, run) for turn in turns for each, run in turn["runs"].items() if "seconds" in run]
-    if sum(each == system for each, _ in done) >= full_rounds:
-        plan = dataclasses.replace(full, faults=1)
-    alike = {each: run["seconds"] for each, run in done if run["faults"] == plan.faults}
-    expected = alike.get(system) or max(alike.values(), default=0.0)
-    if expected >= (seconds_left := deadline - time.monotonic()):
-        return f"{name}, {system}: left out, because of --minutes"
-    if settings["model"]:
-        settings = settings | {"model": prepare_finetuning(settings["model"], work)}
-    if system == "nothing":
-        # Only its steady phase is compared.
-        settings = settings | {"sleeps_in": [plan.warm_up - 2, plan.warm_up + plan.steady]}
-    # A system that hangs must leave time for the others.
-    limit = min(seconds_left, 2 * expected + 30.0 * (1 + plan.faults) if expected else math.inf)
-    place = work / f"{name}-{system}-{number}"
-    run = train(system, python, plan, settings, place, limit)
-    if "error" in run and time.monotonic() >= deadline:
-        return f"{name}, {system}: ended, because of --minutes"
-    if "bits" in run and (key := reference_of(workload, plan, run)) and not workload.get(key):
-        sleepless = settings | {"sleep": 0.0, "earlier_faults": int(has_started_over(run))}
-        reference = train("nothing", sys.executable, plan, sleepless, place.with_name(f"{place.name}-reference"))
-        workload[key] = reference.get("bits")
-    turns[number]["runs"][system] = run | {"faults": plan.faults}
-    return f"{name}, {system}: " + (run.get("error") or f"{run['seconds']:.0f} s")
-
-
-def new_workload(name: str, rounds: int, longer: int, quick: bool) -> Record:
-    """A workload's record in the result file, still without runs."""
-    plan, settings = WORKLOADS[name]
-    turns = [{"plan": dataclasses.asdict(plan.times(longer)), "runs": {}} for _ in range(1 if quick else rounds)]
-    return {"name": name, "settings": settings | {"save_every": settings["save_every"] * longer}, "rounds": turns}
-
-
-@click.command(epilog=EXAMPLES)
-@options.names_option("--workloads", "names", tuple(WORKLOADS), "Workloads to run")
-@options.names_option("--systems", "chosen", tuple(NAMES), "Systems to run beside the one without protection")
-@click.option("--rounds", type=click.IntRange(1), default=3, help="Repetitions, from which the errors follow.")
-@click.option("--full-rounds", type=click.IntRange(1), help="After so many rounds, the only fault is a kill.")
-@click.option("--longer", type=click.IntRange(1), default=1, help="So many times the steps in each phase and interval.")
-@click.option("--quick", is_flag=True, help="One round and a short floor, whose figure means nothing.")
-@click.option("--minutes", type=click.FloatRange(1), default=math.inf, help="Leave out the runs that would end later.")
-@click.option("--svg", "svg_path", type=click.Path(dir_okay=False, path_type=Path), help="Draw the chart.")
-@click.option("--redraw", type=click.File(), help="Run nothing: make the tables and the chart from this result file.")
-@options.peer_env_option("lm-resiliency")
+@click.command(help=__doc__)
+@options.names_option("--systems", "systems", ("dcp", "seamark"), "Systems to run")
+@options.names_option("--faults", "faults", FAULTS, "Faults of each race")
+@click.option("--rounds", type=click.IntRange(1), help="Races of each system and storage.  [default: 3]")
+@click.option("--slowdowns", callback=parse_slowdowns, help="Factors of --write, by commas.  [default: 1,5]")
+@condition_options
+@click.option("--quick", is_flag=True, help="One small round without the fault 'all', whose figures mean little.")
+@click.option("--gigabytes", type=click.FloatRange(0), help="Memory for races side by side.  [default: what is free]")
+@click.option("--seed", default=0, show_default=True, help="Chooses the round in which a fault has which phase.")
+@click.option("--redraw", type=click.Path(True, dir_okay=False, path_type=Path), help="Print this file's tables.")
+@options.peer_env_option("s3fs")
 @options.json_option
 @options.work_dir_option
 def main(
-    names: tuple[str, ...],
-    chosen: tuple[str, ...],
-    rounds: int,
-    full_rounds: int | None,
-    longer: int,
+    systems: tuple[str, ...],
+    faults: tuple[str, ...],
+    rounds: int | None,
+    slowdowns: list[float] | None,
     quick: bool,
-    minutes: float,
-    svg_path: Path | None,
-    redraw: Any,
+    gigabytes: float | None,
+    seed: int,
+    redraw: Path | None,
     peer_env: Path,
     json_path: Path | None,
     work_dir: Path | None,
+    **given: float | None,
 ) -> None:
-    """Time lost without faults and for each kind of them, and what follows for each rate of faults."""
-    for path in (svg_path, json_path):
-        if path is not None and not path.parent.is_dir():
-            raise click.UsageError(f"there is no directory {path.parent}: make it, or choose another place")
     if redraw is not None:
-        try:
-            workloads = json.load(redraw)["workloads"]
-        except (ValueError, KeyError, TypeError):
-            raise click.UsageError(f"{redraw.name} is no result of this benchmark: write one with --json") from None
-        sys.exit(int(show(workloads, svg_path)))
-    if "finetuning" in names and not util.find_spec("transformers"):
-        raise click.ClickException("the fine-tuning needs transformers: pip install transformers")
-    deadline = time.monotonic() + 60 * minutes - SPARE_SECONDS
-    run = options.BenchmarkRun("whole_run", 0, json_path)
-    workloads = {name: new_workload(name, rounds, longer, quick) for name in names}
-    versions = dict(run.facts["versions"])
-    records = {"versions": versions, "workloads": [*workloads.values()]}
-    if "finetuning" in names:
-        versions["transformers"] = metadata.version("transformers")
-    with run.measuring(), options.work_directory(work_dir) as work:
-        pythons = dict.fromkeys(("nothing", *chosen), sys.executable)
-        if "lm-resiliency" in chosen:
-            peer, error = options.find_peer(peer_env, "lm-resiliency", "lm_resiliency")
-            if error:
-                raise click.ClickException(f"can't install lm-resiliency ({error}): leave it out with --systems")
-            pythons["lm-resiliency"], versions["lm-resiliency"] = str(peer.python), peer.version
-        # A step that computes would take the core from the others.
-        sleeping = {name: each["settings"] for name, each in workloads.items() if "sleep" in each["settings"]}
-        if "seamark" in chosen and sleeping:
-            room = int(psutil.virtual_memory().available / BYTES_OF_PAIR / len(sleeping))
-            pairs, scale = (1, 0.1) if quick else (max(1, min(PAIRS, room)), longer)
-            for name, found in measure_floors(sleeping, pairs, scale, work / "floor").items():
-                workloads[name]["floor"] = found
-                click.echo(f"{name}, the floor: " + ("; ".join(found["errors"]) or f"{pairs} pairs"), err=True)
-            run.keep(records)
-        for name, number, system in order_of_runs([*workloads], [*pythons], 1 if quick else rounds):
-            limits = {"full_rounds": full_rounds or rounds, "deadline": deadline}
-            click.echo(add_run(workloads[name], number, system, pythons[system], work, **limits), err=True)
-            run.keep(records)
-    run.finish("", records, failed=show(records["workloads"], svg_path))
+        sys.exit(int(show(read_result(redraw))))
+    if json_path is not None and not json_path.parent.is_dir():
+        raise click.UsageError(f"there is no directory {json_path.parent}: make it, or choose another place")
+    conditions = (QUICK if quick else Conditions())._replace(**{name: value for name, value in given.items() if value})
+    if conditions.megabytes % 4:
+        raise click.UsageError("--megabytes must be a multiple of 4")
+    check_machine()
+    plan = {
+        "conditions": conditions._asdict(),
+        # Seamark's first checkpoint comes after minutes.
+        "faults": [kind for kind in FAULTS if kind in faults and not (quick and kind == ALL and faults == FAULTS)],
+        "rounds": rounds or (1 if quick else 3),
+        "slowdowns": slowdowns or ([1.0] if quick else [1.0, 5.0]),
+        "steps": round(LONGEST_TRAINING / conditions.step / (3 if quick else 1)),
+        "seed": seed,
+    }
+    races = earlier_races(json_path, plan)
+    run = options.BenchmarkRun("whole_run", seed, json_path)
+    records = {"versions": dict(run.facts["versions"]), "plan": plan, "reference": {}, "races": races}
+    pythons = dict.fromkeys(systems, sys.executable)
+    if "dcp" in systems:
+        peer, error = options.find_peer(peer_env, "s3fs", "s3fs")
+        if error:
+            raise click.ClickException(f"can't install s3fs for dcp ({error}): leave dcp out with --systems")
+        pythons["dcp"] = str(peer.python)
+        records["versions"]["s3fs"] = peer.version
+    finished = set(map(report.name_of, races))
+    waiting = [(key, entry) for key, entry in entries(plan, pythons) if report.name_of(key) not in finished]
+    memory = psutil.virtual_memory().available - RESERVE if gigabytes is None else gigabytes * 1e9
+
+    def keep(race: Record) -> None:
+        races.append({"commit": run.version} | race)
+        run.keep(records)
+
+    # Go would otherwise let the storage server grow to several GB.
+    os.environ.setdefault("GOMEMLIMIT", "1GiB")
+    with run.measuring(), options.work_directory(work_dir) as work, seaweedfs() as port:
+        right = run_race(reference(conditions, plan["steps"]), work / "reference", port, threading.Event(), print)
+        if "error" in right:
+            raise click.ClickException(f"the training fails without protection too: {right['error']}")
+        records["reference"] = {"bits": right["bits"], "logs": right["logs"]}
+        run_races(waiting, memory, work, port, keep)
+    run.finish("", records if records["reference"] else records | {"races": []}, failed=show(records))
+
+
+def show(result: Record) -> bool:
+    """Prints the Markdown for a result. Returns whether a race has failed."""
+    text, problems = report.described(result)
+    click.echo("\n\n".join([text, *(f"FAILED {problem}" for problem in problems)]))
+    return bool(problems)
 
 
 if __name__ == "__main__":

@@ -19,7 +19,6 @@ from seamark._worker.hangs import stall_timeouts
 
 HOUR, DAY = 3600.0, 86400.0
 RAREST, DENSEST = 30 * DAY, 600.0
-BETWEEN_FAULTS = [RAREST * (DENSEST / RAREST) ** (index / 20) for index in range(21)]
 LONG_RUN = 30 * DAY
 """The training time of a run, unless a row gives another."""
 KINDS = ("lost host", "preemption", "hang", "deadlock", "kill")
@@ -29,6 +28,10 @@ MIX = {"kill": 0.45, "hang": 0.05, "deadlock": 0.05, "preemption": 0.3, "lost ho
 """benchmarks/methods.md says where these shares come from."""
 STALLS = ("hang", "deadlock")
 """The kinds that only a timeout ends."""
+RESTARTS = dict.fromkeys(("kill", *STALLS), schedule.Restart("memory")) | {
+    "preemption": schedule.Restart("disk", is_saved=True, is_new_job=True),
+    "lost host": schedule.Restart("disk", is_new_job=True),
+}
 TIMEOUT_AS_RUN, NCCL_TIMEOUT, SHORT_TIMEOUT = 5.0, 600.0, 60.0
 """Seconds until a blocked rank is restarted: as measured, by torch's default for NCCL, and if shortened."""
 EQUAL_TIMEOUTS, SHORT_TIMEOUTS = dict.fromkeys(STALLS, NCCL_TIMEOUT), dict.fromkeys(STALLS, SHORT_TIMEOUT)
@@ -148,7 +151,8 @@ class Costs:
             between_rollbacks = between_faults / max(1 - mix.get("preemption", 0.0), 1e-9)
             return schedule.fixed(max(self.step, math.sqrt(2 * (copy + write) * between_rollbacks)))
         known = host_plan.Costs(snapshot=copy, write=write, step=self.step)
-        return schedule.learned(known, between_faults, tuple(mix.items()), length)
+        shares = tuple((RESTARTS[kind], share) for kind, share in mix.items())
+        return schedule.learned(known, between_faults, shares, length)
 
     def lost(
         self,

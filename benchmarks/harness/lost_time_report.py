@@ -1,4 +1,4 @@
-"""The tables and the chart of `whole_run.py`, as Markdown and SVG."""
+"""The tables of `local_disk.py`, as Markdown."""
 
 from __future__ import annotations
 
@@ -11,7 +11,6 @@ from statistics import fmean
 from harness.floor import Pair
 from harness.intervals import estimate
 from harness.lost_time import (
-    BETWEEN_FAULTS,
     DAY,
     DENSEST,
     HOUR,
@@ -27,17 +26,8 @@ from harness.lost_time import (
 
 NAMES = {"seamark": "Seamark", "dcp": "dcp.async_save", "lm-resiliency": "lm-resiliency", "torch.save": "torch.save"}
 TICKS = {"month": RAREST, "week": 7 * DAY, "day": DAY, "6 h": 6 * HOUR, "hour": HOUR, "10 min": DENSEST}
-# These colours have enough contrast on white and on black, so the chart needs to know nothing about its page.
-INK = "#777f88"
-LINES = {
-    "seamark": ("#2f81f7", "none"),
-    "dcp": ("#d1660f", "8 4"),
-    "lm-resiliency": ("#1a9a78", "2 3"),
-    "torch.save": (INK, "1 5"),
-}
 Systems = Mapping[str, Sequence[Costs]]
 """The costs of each system in each of its rounds."""
-PANEL, LEFT, WIDTH, TOP, HEIGHT = 450, 70, 350, 60, 250
 
 
 def percent(share: float) -> str:
@@ -181,54 +171,3 @@ def floor_table(pairs: Sequence[Pair]) -> str:
         row("other threads, settled", "others"),
     ]
     return markdown_table(["CPU time per step", "Seamark", "control: torchrun", "difference"], rows)
-
-
-def _text(x: float, y: float, words: str, anchor: str = "middle", more: str = "") -> str:
-    return f'<text x="{x:.0f}" y="{y:.0f}" text-anchor="{anchor}" {more}>{words}</text>'
-
-
-def _line(system: str, points: str) -> str:
-    colour, dashes = LINES[system]
-    return f'<polyline points="{points}" fill="none" stroke="{colour}" stroke-width="2.5" stroke-dasharray="{dashes}"/>'
-
-
-def _panel(title: str, systems: Systems) -> Iterator[str]:
-    powers = range(-4, 1)
-    mix, systems = _comparable(systems)
-
-    def x(between: float) -> float:
-        return LEFT + WIDTH * math.log(between / RAREST) / math.log(DENSEST / RAREST)
-
-    def y(share: float) -> float:
-        return TOP + HEIGHT * math.log10(min(1.0, max(share, 10 ** powers[0]))) / powers[0]
-
-    def curve(rounds: Sequence[Costs]) -> list[str]:
-        shares = {between: fmean(costs.lost(between, mix) for costs in rounds) for between in BETWEEN_FAULTS}
-        return [f"{x(between):.1f},{y(share):.1f}" for between, share in shares.items()]
-
-    yield _text(LEFT + WIDTH / 2, TOP - 12, title, more='font-weight="bold"')
-    yield _text(LEFT + WIDTH / 2, TOP + HEIGHT + 40, "a failure every" if mix is MIX else "a kill every")
-    yield _text(-TOP - HEIGHT / 2, 14, "time lost (computed)", more='transform="rotate(-90)"')
-    for power in powers:
-        yield f'<path d="M{LEFT} {y(10**power):.0f}h{WIDTH}" stroke="{INK}" opacity="0.3"/>'
-        yield _text(LEFT - 6, y(10**power) + 4, f"{100 * 10**power:g} %", "end")
-    for tick, between in TICKS.items():
-        yield f'<path d="M{x(between):.0f} {TOP}v{HEIGHT}" stroke="{INK}" opacity="0.3"/>'
-        yield _text(x(between), TOP + HEIGHT + 20, tick)
-    for system, rounds in systems.items():
-        yield _line(system, " ".join(curve(rounds)))
-
-
-def chart(workloads: Mapping[str, Systems]) -> str:
-    """A panel for each title, with logarithmic axes."""
-    width, height = max(600, PANEL * len(workloads)), TOP + HEIGHT + 50
-    size = f'width="{width}" height="{height}" viewBox="0 0 {width} {height}"'
-    parts = [f'<svg xmlns="http://www.w3.org/2000/svg" {size} font-family="sans-serif" font-size="13" fill="{INK}">']
-    parts.append("<title>Time lost against the rate of faults</title>")
-    shown = [system for system in NAMES if any(system in systems for systems in workloads.values())]
-    for index, system in enumerate(shown):
-        left = width / 2 + 148 * (index - len(shown) / 2)
-        parts += [_line(system, f"{left},14 {left + 22},14"), _text(left + 28, 18, NAMES[system], "start")]
-    for index, (title, systems) in enumerate(workloads.items()):
-        parts += [f'<g transform="translate({index * PANEL})">', *_panel(title, systems), "</g>"]
-    return "\n".join([*parts, "</svg>\n"])

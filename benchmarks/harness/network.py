@@ -30,21 +30,33 @@ class NoNamespaces(Exception):
 
 
 @dataclass(frozen=True)
-class Host:
-    """A network namespace with one address.
+class Namespace:
+    """A network namespace. It lasts while its descriptor ``namespace`` is open, or a process is in it."""
 
-    Attributes:
-        address: its IPv4 address, which all other hosts reach.
-        prefix: what a command is run by on this host.
-    """
-
-    address: str
     namespace: int
-    tun: int
+
+    @classmethod
+    def enter_new(cls) -> Self:
+        """Moves the calling thread into a new one.
+
+        Raises:
+            NoNamespaces: with the reason.
+        """
+        try:
+            os.unshare(os.CLONE_NEWNET)
+        except OSError as error:
+            raise NoNamespaces(f"unshare: {error.strerror}") from error
+        return cls(os.open("/proc/thread-self/ns/net", os.O_RDONLY))
+
+    @property
+    def path(self) -> str:
+        """The file by which other programs find it."""
+        return f"/proc/{os.getpid()}/fd/{self.namespace}"
 
     @property
     def prefix(self) -> tuple[str, ...]:
-        return ("nsenter", f"--net=/proc/{os.getpid()}/fd/{self.namespace}")
+        """What a command is run by in this namespace."""
+        return ("nsenter", f"--net={self.path}")
 
     def call[T](self, work: Callable[[], T]) -> T:
         """Calls it in a thread on this host: the sockets that it makes, also in threads of its own, are this host's."""
@@ -54,6 +66,19 @@ class Host:
             return work()
 
         return _in_a_thread(there)
+
+
+def new_namespace() -> Namespace:
+    """Returns a network namespace without addresses. Raises NoNamespaces."""
+    return _in_a_thread(Namespace.enter_new)
+
+
+@dataclass(frozen=True)
+class Host(Namespace):
+    """A network namespace whose TUN device has one IPv4 ``address``, which all other hosts reach."""
+
+    address: str
+    tun: int
 
 
 class Network:
@@ -166,11 +191,7 @@ def _make_host(address: str) -> Host:
     """A namespace, made by a thread that stays in it only so long."""
 
     def make() -> Host:
-        try:
-            os.unshare(os.CLONE_NEWNET)
-        except OSError as error:
-            raise NoNamespaces(f"unshare: {error.strerror}") from error
-        namespace = os.open(f"/proc/self/task/{threading.get_native_id()}/ns/net", os.O_RDONLY)
+        namespace = Namespace.enter_new().namespace
         try:
             tun = os.open("/dev/net/tun", os.O_RDWR | os.O_NONBLOCK)
             fcntl.ioctl(tun, TUNSETIFF, struct.pack("16sH22x", DEVICE.encode(), IFF_TUN | IFF_NO_PI))
@@ -182,7 +203,7 @@ def _make_host(address: str) -> Host:
             f"address add {address}/24 dev {DEVICE}",
         ):
             subprocess.run(["ip", *command.split()], check=True)
-        return Host(address, namespace, tun)
+        return Host(namespace, address, tun)
 
     if not Path("/dev/net/tun").exists():
         raise NoNamespaces("there is no /dev/net/tun")

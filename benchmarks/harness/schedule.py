@@ -15,7 +15,22 @@ SIMULATED_FAILURES, MOST_RUNS = 1000, 100
 SHORTEST_SLICE, SLICE_OF_AGE = 60.0, 0.1
 """The plan is made again after so many seconds, or after this fraction of the run's age if that is longer."""
 
-Shares = Sequence[tuple[str, float]]
+
+class Restart(NamedTuple):
+    """A kind of failure, as the planner sees it.
+
+    Attributes:
+        source: of the state from which the run resumes.
+        is_saved: whether the run has saved and stopped, so that it counts as no failure.
+        is_new_job: whether the job's age begins again.
+    """
+
+    source: str
+    is_saved: bool = False
+    is_new_job: bool = False
+
+
+Shares = Sequence[tuple[Restart, float]]
 """Each kind of failure with its share."""
 
 
@@ -50,17 +65,26 @@ def following(plan: host_plan.HostPlan, step: float) -> Schedule:
 @functools.cache
 def learned(costs: host_plan.Costs, between_faults: float, shares: Shares, length: float) -> Schedule:
     """Returns the mean schedule of runs that train for ``length`` seconds, with the default settings."""
+    found = plans(costs, between_faults, shares, length)
+    weighted = ([weight * value for value in following(plan, costs.step)] for weight, plan in found)
+    return Schedule(*map(sum, zip(*weighted, strict=True)))
+
+
+def plans(
+    costs: host_plan.Costs, between_faults: float, shares: Shares, length: float
+) -> Iterator[tuple[float, host_plan.HostPlan]]:
+    """Yields the plans of such runs, each with its share of their time."""
     chance = random.Random(0)
     runs = min(MOST_RUNS, math.ceil(SIMULATED_FAILURES * between_faults / length))
-    slices = [each for _ in range(runs) for each in _one_run(costs, between_faults, shares, length, chance)]
-    weighted = ([seconds * value for value in schedule] for seconds, schedule in slices)
-    return Schedule(*(sum(values) / runs / length for values in zip(*weighted, strict=True)))
+    for _ in range(runs):
+        for seconds, plan in _one_run(costs, between_faults, shares, length, chance):
+            yield seconds / runs / length, plan
 
 
 def _one_run(
     costs: host_plan.Costs, between_faults: float, shares: Shares, length: float, chance: random.Random
-) -> Iterator[tuple[float, Schedule]]:
-    """Yields the seconds and the schedule of each slice of a run whose failures come at random times."""
+) -> Iterator[tuple[float, host_plan.HostPlan]]:
+    """Yields the seconds and the plan of each slice of a run whose failures come at random times."""
     kinds, weights = zip(*shares, strict=True)
     failures = host_plan.Failures()
     job_began = 0.0
@@ -74,12 +98,10 @@ def _one_run(
             failures._replace(seconds=middle),
             host_plan.Wishes(),
         )
-        yield ended - began, following(plan, costs.step)
+        yield ended - began, plan
         failures = failures._replace(seconds=ended)
         if ended == next_fault:
             (kind,) = chance.choices(kinds, weights)
-            is_new_job = kind in ("preemption", "lost host")
-            failures = failures._replace(is_stopped=kind == "preemption")
-            failures = failures.after_restart("disk" if is_new_job else "memory")
-            job_began = ended if is_new_job else job_began
+            failures = failures._replace(is_stopped=kind.is_saved).after_restart(kind.source)
+            job_began = ended if kind.is_new_job else job_began
             next_fault += chance.expovariate(1 / between_faults)

@@ -1,16 +1,13 @@
-"""The benchmark of a whole run finds the costs that were put into made-up runs."""
+"""The benchmark with a local disk finds the costs that were put into made-up runs."""
 
 import dataclasses
 import json
-import math
-import time
 from pathlib import Path
-from xml.etree import ElementTree
 
 import pytest
 from click.testing import CliRunner
 
-import whole_run
+import local_disk
 from harness import floor, schedule
 from harness.lost_time import DAY, HOUR, KINDS, MIX, Costs, Cycle, Kill, Plan, Step, costs
 from harness.lost_time_report import paragraphs
@@ -135,7 +132,7 @@ def test_a_peer_has_its_best_interval_for_each_kind_of_fault(kind: str, seconds:
     assert peer.lost(10_000, {kind: 1.0}) == pytest.approx(seconds / 10_000, rel=0.01)
 
 
-@pytest.mark.parametrize("plan", [whole_run.QUICK_PLAN, *(plan for plan, _ in whole_run.WORKLOADS.values())])
+@pytest.mark.parametrize("plan", [local_disk.QUICK_PLAN, local_disk.PLAN])
 def test_phases_have_whole_intervals_and_kills_are_halfway(plan: Plan) -> None:
     assert plan.steady % plan.interval == plan.after_kill % plan.interval == 0
     assert [step % plan.interval for step in plan.kills] == [plan.interval / 2] * plan.faults
@@ -143,27 +140,24 @@ def test_phases_have_whole_intervals_and_kills_are_halfway(plan: Plan) -> None:
 
 def test_a_restart_without_a_kill_is_an_error() -> None:
     with pytest.raises(SystemFailed, match="1 restarts for 0 faults"):
-        whole_run.finished_steps([[{"pid": 1, "step": 0}, {"pid": 2, "step": 1}]], 0, 0)
+        local_disk.finished_steps([[{"pid": 1, "step": 0}, {"pid": 2, "step": 1}]], 0, 0)
 
 
 @pytest.mark.parametrize(("bits", "code"), [("right", 0), ("wrong", 1)])
-def test_only_systems_with_the_right_bits_are_drawn(tmp_path: Path, bits: str, code: int) -> None:
+def test_only_systems_with_the_right_bits_are_shown(tmp_path: Path, bits: str, code: int) -> None:
     runs = {name: {"bits": ["right"], "steps": steps({})} for name in ("nothing", "seamark", "dcp")}
     runs["dcp"]["bits"] = [bits]
-    workload = {
-        "settings": whole_run.WORKLOADS["large"][1],
-        "rounds": [{"plan": dataclasses.asdict(PLAN), "runs": runs}],
-    }
-    (tmp_path / "a.json").write_text(json.dumps({"workloads": [workload]}))
-    result = CliRunner().invoke(whole_run.main, ["--redraw", f"{tmp_path}/a.json", "--svg", f"{tmp_path}/a.svg"])
+    workload = {"settings": local_disk.SETTINGS, "rounds": [{"plan": dataclasses.asdict(PLAN), "runs": runs}]}
+    (tmp_path / "a.json").write_text(json.dumps({"workload": workload}))
+    result = CliRunner().invoke(local_disk.main, ["--redraw", f"{tmp_path}/a.json"])
     assert (result.exit_code, "bits differ" in result.output) == (code, bool(code))
-    assert ("dcp.async_save" in ElementTree.parse(tmp_path / "a.svg").getroot().itertext()) == (not code)
+    assert ("dcp.async_save" in result.output) == (not code)
 
 
 def test_a_failed_run_loses_only_its_round() -> None:
     good = {"bits": ["right"], "steps": steps({})}
     rounds = [{"nothing": good, "dcp": {"error": "it has crashed"}}, {"dcp": good}]
-    systems, errors = whole_run.evaluate(
+    systems, errors = local_disk.evaluate(
         {"rounds": [{"plan": dataclasses.asdict(PLAN), "runs": runs} for runs in rounds]}
     )
     assert (len(systems["dcp"]), errors) == (1, ["dcp: it has crashed"])
@@ -173,13 +167,11 @@ def test_later_rounds_have_only_a_kill_once_a_system_has_had_all_faults(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     results = iter([{"error": "it has crashed"}, {"seconds": 100.0}, {"seconds": 50.0}])
-    monkeypatch.setattr(whole_run, "train", lambda *_: next(results))
-    workload = whole_run.new_workload("ddp", rounds=4, longer=1, quick=False)
+    monkeypatch.setattr(local_disk, "train", lambda *_: next(results))
+    workload = local_disk.new_workload(rounds=3, longer=1)
     for number in range(3):
-        whole_run.add_run(workload, number, "dcp", "python", tmp_path, full_rounds=1, deadline=math.inf)
-    said = whole_run.add_run(workload, 3, "dcp", "python", tmp_path, full_rounds=1, deadline=time.monotonic() + 49)
+        local_disk.add_run(workload, number, "dcp", "python", tmp_path, full_rounds=1)
     assert [run["faults"] for turn in workload["rounds"] for run in turn["runs"].values()] == [5, 5, 1]
-    assert "left out" in said
 
 
 @pytest.mark.parametrize(("bits", "is_right"), [("of a new start", True), ("plain", False)])
@@ -192,4 +184,4 @@ def test_a_system_that_starts_over_must_end_like_a_new_start(bits: str, is_right
         "bits_after_new_start": ["of a new start"],
         "rounds": [{"plan": dataclasses.asdict(PLAN), "runs": runs}],
     }
-    assert ("dcp" in whole_run.evaluate(workload)[0]) == is_right
+    assert ("dcp" in local_disk.evaluate(workload)[0]) == is_right

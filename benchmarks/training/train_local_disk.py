@@ -1,4 +1,4 @@
-"""The trainings of `whole_run.py`: ``train_whole_run.py SYSTEM PLAN`` reports each step, and the bits at the end.
+"""The trainings of `local_disk.py`: ``train_local_disk.py SYSTEM PLAN`` reports each step, and the bits at the end.
 
 For Seamark it is the plain loop, under ``--auto-resume``.
 """
@@ -29,7 +29,6 @@ TENSORS = 300
 
 system, plan = sys.argv[1], SimpleNamespace(**json.loads(sys.argv[2]))
 on_gpus = hasattr(plan, "layers")
-is_replicated = getattr(plan, "is_replicated", False)
 torch.set_num_threads(1)
 if on_gpus:
     torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
@@ -40,31 +39,6 @@ if on_gpus:
 dist.init_process_group("nccl" if on_gpus else "gloo")
 torch.manual_seed(0)
 rank, ranks = dist.get_rank(), dist.get_world_size()
-
-
-class Finetuning:
-    """All weights of a language model, with FSDP2 and AdamW."""
-
-    def __init__(self) -> None:
-        from torch.distributed.fsdp import fully_shard
-        from transformers import AutoModelForCausalLM
-
-        self.model = AutoModelForCausalLM.from_pretrained(plan.model, dtype=torch.float32, local_files_only=True)
-        self.model.train()
-        mesh = dist.init_device_mesh("cpu", (ranks,))
-        for module in (*self.model.model.layers, self.model):
-            fully_shard(module, mesh=mesh, reshard_after_forward=False)
-        self.optimizer = torch.optim.AdamW(self.model.parameters(), lr=1e-5, fused=True)
-        self._batches = torch.tensor(json.loads(Path("../tokens.json").read_text())).split(plan.tokens)[:-1]
-
-    def compute(self, step: int) -> float:
-        """Makes the gradients. Returns their processor time, which shows how fast the machine is just now."""
-        began = time.thread_time()
-        batch = self._batches[(step * ranks + rank) % len(self._batches)][None]
-        loss = self.model(batch, labels=batch, use_cache=False).loss
-        fail_if_planned(step)
-        loss.backward()
-        return time.thread_time() - began
 
 
 def normalized(x: torch.Tensor) -> torch.Tensor:
@@ -120,21 +94,15 @@ class OnGpus:
 
 
 class LargeState:
-    """Sleeps as if a GPU worked. Each rank has a state of its own, or the same as all others under DDP."""
+    """Sleeps as if a GPU worked. Each rank has a state of its own."""
 
     def __init__(self) -> None:
         # After a kill it begins with other values, so the final bits are right only if each byte was restored.
-        first = ranks * (earlier_faults() + getattr(plan, "earlier_faults", 0)) + (0 if is_replicated else rank)
+        first = ranks * (earlier_faults() + getattr(plan, "earlier_faults", 0)) + rank
         shape = (plan.megabytes * 2**18 // TENSORS,)
         self._large = nn.ParameterList(torch.full(shape, first + index / TENSORS) for index in range(TENSORS))
-        self._small = nn.Linear(4, 1)
-        self._small.large = self._large
-        self.model: nn.Module = self._small
-        if is_replicated:
-            # DDP broadcasts the large tensors, but reduces no gradients for them, which would take both cores.
-            self._large.requires_grad_(False)
-            self.model = nn.parallel.DistributedDataParallel(self._small)
-            self._large.requires_grad_(True)
+        self.model = nn.Linear(4, 1)
+        self.model.large = self._large
         self.optimizer = torch.optim.SGD(self.model.parameters(), lr=0.01)
 
     def compute(self, step: int) -> float:
@@ -190,10 +158,10 @@ def with_dcp() -> Iterator[int]:
     from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
 
     def state() -> dict[str, Any]:
-        if is_sharded:
+        if on_gpus:
             return dict(zip(("model_state_dict", "optim_state_dict"), get_state_dict(model, optimizer), strict=True))
         # dcp takes plain tensors of the same name for replicas, and would save only one rank's. This SGD has no state.
-        return {"model" if is_replicated else f"rank{rank}": model.state_dict()}
+        return {f"rank{rank}": model.state_dict()}
 
     def complete() -> list[int]:
         return sorted(int(path.parent.name) for path in CHECKPOINTS.glob("*/.metadata"))
@@ -204,14 +172,13 @@ def with_dcp() -> Iterator[int]:
 
     sigterms = []
     signal.signal(signal.SIGTERM, lambda number, _: sigterms.append(number))
-    is_sharded = not isinstance(workload, LargeState)
     group, saving = dist.new_group(backend="gloo"), None
     # A stager that is kept uses its memory again. Each of its options needs a GPU or another process.
     with_gpus = {"use_pinned_memory": on_gpus, "use_non_blocking_copy": on_gpus}
     stager = DefaultStager(StagingOptions(use_shared_memory=False, use_async_staging=False, **with_gpus))
     if first := max(complete(), default=0):
         dcp.load(saved := state(), checkpoint_id=CHECKPOINTS / str(first))
-        if is_sharded:
+        if on_gpus:
             set_state_dict(model, optimizer, **saved)
     for step in range(first, plan.steps):
         if step > first and step % plan.interval == 0:
@@ -308,7 +275,7 @@ def report(**fields: object) -> None:
 
 # --auto-resume does not take such a file for a log, and leaves the repeated steps in it.
 REPORTS = os.open(f"{os.environ['BENCHMARK_REPORTS']}/{rank}.jsonl", os.O_WRONLY | os.O_APPEND | os.O_CREAT)
-workload = OnGpus() if on_gpus else Finetuning() if plan.model else LargeState()
+workload = OnGpus() if on_gpus else LargeState()
 model, optimizer = workload.model, workload.optimizer
 if system == "seamark" and hasattr(plan, "slow_snapshot"):
     watch_snapshots()
