@@ -201,6 +201,33 @@ def test_survivors_keep_their_snapshots_while_the_job_waits_for_a_host() -> None
 
 
 @pytest.mark.proof
+def test_a_job_goes_on_while_the_host_that_has_left_it_still_writes() -> None:
+    """Three hosts, a job on two. The third one is there at once, or later."""
+    for seed in SEEDS:
+        cluster = Cluster(seed, hosts=3)
+        chance = cluster.chance
+        cluster.is_wrapped = False
+        cluster.write_time = 1000.0
+        cluster.run(1.0)
+        cluster.submit()
+        cluster.run(4.0)
+        used = cluster.coordinator.last_hosts
+        leaving = cluster.hosts[chance.choice(sorted(used))]
+        (third,) = (host for name, host in cluster.hosts.items() if name not in used)
+        if chance.random() < 0.5:
+            third.crash()
+            cluster.at(chance.uniform(12.0, 30.0), third.boot)
+        cluster.at(11.0, leaving.drain)
+        if chance.random() < 0.5:
+            cluster.at(11.0 + chance.uniform(0.0, 3.0), chance.choice([leaving.kill, cluster.coordinator.kill]))
+        cluster.run(60.0)
+        living = [worker for worker in cluster.workers() if worker.alive]
+        assert not cluster.violations, told(cluster, seed, str(cluster.violations))
+        assert len(living) == WORLD, told(cluster, seed, "the job waits for storage")
+        assert not leaving.core.node.jobs, told(cluster, seed, "the write goes on beside the job")
+
+
+@pytest.mark.proof
 def test_ranks_move_to_warm_spares_and_no_keeper_is_left_behind() -> None:
     """Four hosts, a job on two, and keepers that import for seconds. Any host may be hit, also the warm one."""
     for seed in seeds(10, 2_000):

@@ -389,6 +389,8 @@ class Host(Peer):
         self.door = False
         self.has_snapshots = False
         """Whether its keeper has the memory of ranks that have run here."""
+        self.is_writing = False
+        """Whether it still writes the emergency checkpoint of a state that it has handed over."""
         self.store = ""
         """The incarnation of the job's TCPStore that serves here."""
         self.store_port = 0
@@ -618,7 +620,23 @@ class Host(Peer):
                 if final:
                     self._drop_snapshots()
                 self._end_workers()
-                self.soon(2.0, lambda: self._stopped(job, final=final))
+                if final and self.cluster.write_time and self._drained and not self._has_ranks():
+                    self._write_after_hand_over()
+                else:
+                    self.soon(2.0, lambda: self._stopped(job, final=final))
+            case agent.SkipSave():
+                self.soon(0.1, self._end_write)
+
+    def _write_after_hand_over(self) -> None:
+        start = self.starts
+        self.is_writing = True
+        self.soon(0.5, lambda: self.perform(self.core.stops.handed_over(JOB)))
+        self.cluster.at(self.cluster.write_time, lambda: self._end_write() if self.starts == start else None)
+
+    def _end_write(self) -> None:
+        if self.is_writing and self.alive:
+            self.is_writing = False
+            self._stopped(JOB, final=True)
 
     def _drop_snapshots(self) -> None:
         """A job that waits for a host resumes from the memory of the others, so only one that leaves may free it."""
@@ -894,6 +912,8 @@ class Cluster:
         """Probability that a rank in a collective sees the end of a peer by itself."""
         self.import_time = 0.0
         """Seconds until a new keeper can fork."""
+        self.write_time = 0.0
+        """If set, a host that drains hands its state over, and then writes it to storage for so many seconds."""
         self.lag = 0.0
         """Seconds by which some messages are late, as on busy hosts."""
         self.bad_keepers = 0.0

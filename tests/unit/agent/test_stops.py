@@ -98,3 +98,46 @@ def test_workers_of_a_node_that_drains_have_their_jobs_time_to_save(own: str, no
     core.from_coordinator(0.0, PrepareJob(3, job_spec(env={"SEAMARK_SAVE_TIMEOUT": own}), store=False))
     core.node.drain("spot", notice)
     assert core.node.grace_of("job") == grace
+
+
+def answers(effects: list[Effect]) -> list[int]:
+    """The numbers of the stop orders that these effects answer."""
+    messages = (effect.message for effect in effects if isinstance(effect, ToCoordinator))
+    return [message.request for message in messages if isinstance(message, WorkersStopped)]
+
+
+def leaving_agent() -> Agent:
+    """An agent whose job has begun its last stop here."""
+    core = Agent("here", lambda: "i0")
+    core.from_coordinator(0.0, PrepareJob(3, SPEC, store=False))
+    core.stops.stop(StopWorkers(0, "job", 0, 5.0, final=True))
+    return core
+
+
+@pytest.mark.parametrize("is_order_first", [True, False])
+def test_a_restart_does_not_wait_for_the_write_of_a_state_that_was_handed_over(is_order_first: bool) -> None:
+    core = leaving_agent()
+    events = [
+        lambda: core.from_coordinator(0.0, StopWorkers(7, "job", 0, 0.0, final=False)),
+        lambda: core.stops.handed_over("job"),
+    ]
+    assert [answers(event()) for event in (events if is_order_first else reversed(events))] == [[], [7]]
+    assert answers(core.stopped(1.0, "job", final=True)) == [0]
+
+
+def test_the_end_of_a_job_waits_for_that_write() -> None:
+    core = leaving_agent()
+    core.from_coordinator(0.0, StopWorkers(7, "job", 0, 0.0, final=False))
+    core.from_coordinator(0.0, StopWorkers(8, "job", 0, 0.0, final=True))
+    assert answers(core.stops.handed_over("job")) == []
+    assert answers(core.stopped(1.0, "job", final=True)) == [8]
+
+
+@pytest.mark.parametrize("has_handed_over", [True, False])
+@pytest.mark.parametrize("goes_on", [True, False])
+def test_a_write_is_called_off_only_if_the_job_goes_on_with_its_state(has_handed_over: bool, goes_on: bool) -> None:
+    core = leaving_agent()
+    if has_handed_over:
+        core.stops.handed_over("job")
+    effects = core.from_coordinator(0.0, StopWorkers(0, "job", 0, 0.0, final=True, goes_on=goes_on))
+    assert (SkipSave("job") in effects) == (has_handed_over and goes_on)

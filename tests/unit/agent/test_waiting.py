@@ -7,12 +7,15 @@ import pytest
 from seamark._protocol.messages import BeatAnswer, PrepareJob
 from seamarkd.agent.rules.core import Agent
 from seamarkd.agent.rules.effects import SaveWhileWaiting
+from seamarkd.agent.rules.state import Worker
 from support.job_specs import job_spec
 
 
-def agent() -> Agent:
+def agent(*, has_ranks: bool = True) -> Agent:
     core = Agent("here", lambda: "i0")
     core.from_coordinator(0.0, PrepareJob(3, job_spec(), store=False))
+    if has_ranks:
+        core.node.jobs["job"].workers["i0"] = Worker("job/0", "i0", 0)
     return core
 
 
@@ -29,17 +32,15 @@ def orders(core: Agent, seconds: str) -> dict[int, bool]:
         ("wwwwwwwwww", {5: True}),
         ("www.....www.....", {}),
         ("www..wwwww", {5: True}),
-        ("wwwwww....wwwwww", {5: True, 15: True}),
+        ("wwwwww....wwwwww", {5: True, 9: False, 15: True}),
     ],
 )
 def test_each_longer_wait_starts_one_save(seconds: str, expected: dict[int, bool]) -> None:
     assert orders(agent(), seconds) == expected
 
 
-def test_ranks_that_continue_end_the_save() -> None:
-    core = agent()
-    core.node.jobs["job"].workers["i0"] = None  # type: ignore[assignment]
-    assert orders(core, "wwwwww.....") == {5: True, 9: False}
+def test_without_ranks_the_save_begins_at_once_and_goes_on() -> None:
+    assert orders(agent(has_ranks=False), "wwwwww.....") == {0: True}
 
 
 def test_a_silent_master_is_a_wait_too() -> None:

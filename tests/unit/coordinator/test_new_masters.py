@@ -22,19 +22,24 @@ from seamark._protocol.messages import (
     Incident,
     Incidents,
     JobStatus,
+    NodeHello,
     RunHistory,
     Stamps,
     StopJob,
+    StopWorkers,
     SubmitJob,
     Timeline,
 )
 from seamarkd.cli.run.history_copy import history_of, newest_within
 from seamarkd.common.detectors import NO_RANK_WORKS, is_planned
+from seamarkd.common.effects import Send
 from seamarkd.config.rendezvous import RendezvousOptions, find_rendezvous
+from seamarkd.coordinator.model.cluster import STOP_GRACE
 from seamarkd.coordinator.model.effects import Persist
 from seamarkd.coordinator.model.failures.incidents import KEPT
 from seamarkd.coordinator.model.jobs.status import status
 from seamarkd.coordinator.model.nodes.expected_hosts import ExpectedHosts
+from seamarkd.coordinator.model.nodes.name_claims import HELD
 from support.coordinator_bench import Bench
 
 POD = {"KUBERNETES_SERVICE_HOST": "10.0.0.1"}
@@ -186,3 +191,14 @@ def test_a_command_passes_on_only_what_its_last_status_has_counted() -> None:
     found = history_of(running, Incidents(1, "job", [incident(1), incident(2)]), -1.0, 5.0)
     assert found is not None
     assert (found.count, found.incidents, found.generation) == (1, [incident(1)], 0)
+
+
+def test_a_replacement_ends_the_write_of_a_leaving_host_and_then_gets_its_name() -> None:
+    bench = master(min_nodes=2, max_nodes=2)
+    bench.send(NodeHello("n1", "old", "tcp://10.0.0.1:1", 8, draining="its command has got SIGTERM"), b"old")
+    replacement = NodeHello("n1", "new", "tcp://10.0.0.2:1", 8)
+    (sent,) = bench.send(replacement, b"new")
+    assert sent == Send(b"old", StopWorkers(0, "job", 0, STOP_GRACE, final=True, goes_on=True))
+    bench.now += HELD + 0.1
+    bench.send(replacement, b"new")
+    assert bench.job.state == "STARTING"

@@ -233,6 +233,7 @@ class StopWorkers(Message, frozen=True):
     ``no_save``: the user does not wait for the emergency checkpoint. This also cancels one that is in progress.
     ``interrupt``: the user has pressed Ctrl-C, so the workers get SIGINT instead of SIGTERM.
     ``kill``: the user does not wait for the workers any longer. This also ends a grace period that has begun.
+    ``goes_on``: the job continues on other nodes, so a state that was handed over to them needs no checkpoint here.
     """
 
     type_id = 58
@@ -249,6 +250,7 @@ class StopWorkers(Message, frozen=True):
     no_save: bool = False
     interrupt: bool = False
     kill: bool = False
+    goes_on: bool = False
 
 
 class WorkersStopped(Message, frozen=True):

@@ -35,6 +35,8 @@ SNAPSHOT = "snapshot "
 _WINDOW = 1 << 41
 INTERRUPTED, SAVES_AT_SIGTERM, DEBUGGER_QUIT = _WINDOW - 1, _WINDOW - 2, _WINDOW - 3
 """The offsets of flags that the daemons also use (``user_stops.py``). Each is one byte, so it needs no lock."""
+ON_OTHER_HOSTS = _WINDOW - 4
+"""The offset of the flag which tells the agent of a leaving host that the hosts that stay have its last snapshot."""
 _DATA = _WINDOW // 2
 _HEADERS = (0, _DATA // 2)
 """The two offsets at which headers are written alternately, so that an interrupted write leaves the previous one."""

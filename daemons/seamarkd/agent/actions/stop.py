@@ -17,7 +17,7 @@ from seamarkd.agent.actions.keeper_answers import KeeperError
 from seamarkd.agent.actions.orphans import Orphan
 from seamarkd.agent.actions.running_jobs import AgentContext, RunningJob
 from seamarkd.agent.host.open_checkpoints import wait_for_checkpoints
-from seamarkd.agent.keeper.base.memory import has_closing_order, has_save_order
+from seamarkd.agent.keeper.base.memory import ON_OTHER_HOSTS, has_closing_order, has_flag, has_save_order
 from seamarkd.agent.rules.effects import StopJobHere
 from seamarkd.agent.rules.workers import note
 from seamarkd.common.worker_exits import STOP_MARGIN
@@ -41,6 +41,7 @@ class Stopper:
         self._hangs = HangFinder(context.core, context.perform, context.tasks.spawn)
         self._exits = exits
         self._news = news
+        self._hand_over = asyncio.Lock()
 
     async def signal(self, job: str, incarnation: str, signum: int, *, group: bool = True) -> None:
         """Signals a worker, or its whole process group; does nothing if the worker has ended."""
@@ -98,6 +99,17 @@ class Stopper:
                 await self._news.look(order.job)
         self._perform(self._core.stopped(time.monotonic(), order.job, final=order.final))
 
+    async def _complete_hand_over(self, job: str, running: RunningJob, grace: float) -> None:
+        """Lets a job restart whose workers have left their state with other nodes, once their processes are gone."""
+        known = self._core.node.jobs.get(job)
+        if known is None or known.workers or not has_flag(running.memory, ON_OTHER_HOSTS):
+            return
+        # Two final stops may come together, and the fork server answers no request before the writer's end after one.
+        async with self._hand_over:
+            if not running.ending and not self._core.stops.has_handed_over(job):
+                await self.end_job(job, running, grace, final=False)
+                self._perform(self._core.stops.handed_over(job))
+
     async def end_grace(self, job: str) -> None:
         """Kills the workers of a job that is being stopped. Its emergency checkpoint is still written."""
         if (running := self._jobs.get(job)) is None:
@@ -150,6 +162,8 @@ class Stopper:
 
         With ``final``, also stops the TCPStore server and the fork server.
         """
+        if final:
+            await self._complete_hand_over(job, running, grace)
         if final and running.orphans and self.must_save(job, running):
             # The keeper does not know these workers, and would tell the writer too early that all have ended.
             self._tasks.spawn(self._tell_writer(job, grace=grace))

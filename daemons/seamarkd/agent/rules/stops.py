@@ -21,6 +21,10 @@ class Stops:
         self._node = node
         self._deferred: dict[str, KeepWarm | PrepareJob | Roster] = {}
         """By job: an order for its next start here, which waits until the job has stopped."""
+        self._restarts: dict[str, StopWorkers] = {}
+        """By job: the coordinator's order to stop for a restart, while it awaits the answer."""
+        self._handed_over: set[str] = set()
+        """The jobs whose workers have left their state with other nodes, and whose stop only waits for storage."""
 
     def defer(self, job_name: str, order: KeepWarm | PrepareJob | Roster) -> None:
         """Keeps an order for a job that is being stopped here until it has stopped."""
@@ -56,7 +60,34 @@ class Stops:
         self.cancel(order.job, PrepareJob, Roster)
         if job is None or job.warm:
             return [ToCoordinator(WorkersStopped(order.request, order.job, order.generation, unknown=not order.final))]
-        return self.stop(order)
+        if order.final:
+            self._restarts.pop(job.name, None)
+        else:
+            self._restarts[job.name] = order
+        effects = self.stop(order)
+        if job.name in self._handed_over and order.goes_on:
+            effects.append(SkipSave(job.name))
+        return [*effects, *self._release(job)]
+
+    def handed_over(self, job_name: str) -> list[Effect]:
+        """Records that the job's workers have ended, and that the nodes which stay have their last snapshot."""
+        job = self._node.jobs.get(job_name)
+        if job is None:
+            return []
+        self._handed_over.add(job_name)
+        return self._release(job)
+
+    def has_handed_over(self, job_name: str) -> bool:
+        """Whether `handed_over` was called during the job's present stop."""
+        return job_name in self._handed_over
+
+    def _release(self, job: Job) -> list[Effect]:
+        """Lets a job that was handed over restart, although this node still writes its emergency checkpoint."""
+        if job.name not in self._handed_over or job.stopping is None or job.name not in self._restarts:
+            return []
+        order = self._restarts.pop(job.name)
+        job.stopping = replace(job.stopping, request=0)
+        return [ToCoordinator(WorkersStopped(order.request, order.job, order.generation))]
 
     def stop(self, order: StopWorkers) -> list[Effect]:
         """Stops all workers of a job."""
@@ -101,6 +132,8 @@ class Stops:
             return [], None
         order = job.stopping
         job.stopping = None
+        self._restarts.pop(job_name, None)
+        self._handed_over.discard(job_name)
         if order.final:
             del self._node.jobs[job_name]
         deferred = self._deferred.pop(job_name, None)

@@ -15,7 +15,7 @@ from seamarkd.agent.rules.effects import Effect, SaveWhileWaiting
 from seamarkd.agent.rules.state import Node
 
 SAVE_AFTER = 5.0
-"""Seconds of waiting after which the snapshots are saved. Most shorter silences end by themselves."""
+"""Seconds of waiting after which the snapshots of living ranks are saved. Most shorter silences end by themselves."""
 OVER_AFTER = 3.0
 """Seconds without news of a wait after which it is over. The wait for a replacement follows that for a silent host."""
 MASTER_SILENT = 2.0
@@ -53,7 +53,7 @@ class Waiting:
             if (job := self._node.jobs.get(name)) is not None and not job.ended and not job.warm:
                 wait = self._waits.setdefault(name, JobWait(now, now))
                 wait.confirmed_at = now
-                if not wait.saves and now - wait.since >= SAVE_AFTER:
+                if not wait.saves and (now - wait.since >= SAVE_AFTER or not job.workers):
                     wait.saves = True
                     effects.append(SaveWhileWaiting(name, waits=True))
         for name in [name for name, wait in self._waits.items() if now - wait.confirmed_at > OVER_AFTER]:

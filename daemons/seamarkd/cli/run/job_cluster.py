@@ -153,8 +153,9 @@ class JobCluster:
             coordinator.send(StatusRequest)
             status = coordinator.receive(ANSWER_TIMEOUT)
         if isinstance(status, CoordinatorStatus):
-            # Kubernetes may start a replacement while the pod before it is still saving.
-            if any(node.node == self._node and node.draining for node in status.nodes):
+            # Kubernetes may start a replacement while the ranks of the pod before it are still saving.
+            is_taken = any(node.node == self._node and node.draining for node in status.nodes)
+            if is_taken and not any(job.state == "PENDING" for job in status.jobs):
                 return f"the previous {self._node} is still leaving the job"
             jobs = [job.job for job in status.jobs if job.state not in (*ENDED, "STOPPING")]
             return Master(status.incarnation, jobs[0]) if jobs else f"{name} has no running job"

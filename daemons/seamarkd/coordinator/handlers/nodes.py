@@ -16,6 +16,7 @@ from seamark._protocol.messages import (
     NodeHello,
     NodeRefusals,
     Refused,
+    StopWorkers,
     Welcome,
 )
 from seamarkd.common.effects import Send
@@ -26,10 +27,10 @@ from seamarkd.coordinator.handlers.node_history import NodeHistory
 from seamarkd.coordinator.handlers.shard_requests import ShardRequests
 from seamarkd.coordinator.handlers.spares import Spares
 from seamarkd.coordinator.handlers.tcp_store import TcpStores
-from seamarkd.coordinator.model.cluster import Cluster, Node
+from seamarkd.coordinator.model.cluster import STOP_GRACE, Cluster, Node
 from seamarkd.coordinator.model.effects import Effect
 from seamarkd.coordinator.model.jobs.job import Job, slots_by_node
-from seamarkd.coordinator.model.nodes.name_claims import NameClaims, in_use
+from seamarkd.coordinator.model.nodes.name_claims import HELD, NameClaims, in_use
 from seamarkd.coordinator.model.nodes.silent_hosts import nodes_that_wait
 
 SILENT_KEPT = 3_600.0
@@ -76,6 +77,8 @@ class Nodes:
         """Registers a node. Its agent sends this when the node is new, or after the agent or coordinator restarts."""
         cluster = self._cluster
         before = cluster.nodes.get(hello.node)
+        if cluster.expected and before is not None and before.route != route and _is_still_leaving(now, before):
+            return self._make_way(hello.node)
         verdict = self._claims.decide(now, hello.node, before, route, hello.address)
         if before is not None and verdict != "accept":
             refusal = Refused(0, "NAME_TAKEN", in_use(hello.node, before, host_of(hello.address)))
@@ -120,6 +123,15 @@ class Nodes:
                 and (job.state in ENDED or not _is_on(job, hello.node))
             ):
                 effects += cluster.stop_leftovers(job, hello.node)
+        return effects
+
+    def _make_way(self, node: str) -> list[Effect]:
+        """Tells a leaving host that its replacement waits for its name. The replacement registers again."""
+        effects: list[Effect] = []
+        for name, job in self._cluster.jobs.items():
+            if job.state == "PENDING":
+                order = StopWorkers(0, name, max(job.generation, 0), STOP_GRACE, final=True, goes_on=True)
+                effects += self._cluster.to_node(node, order)
         return effects
 
     def _use_free_slots(self, now: float) -> list[Effect]:
@@ -249,6 +261,11 @@ class Nodes:
             node.refused = report.refused
             node.refused_at = {reason: now - ago for reason, ago in report.ago.items()}
         return []
+
+
+def _is_still_leaving(now: float, node: Node) -> bool:
+    """Whether the node drains, and its agent has not exited yet."""
+    return bool(node.draining) and now - node.last_beat <= HELD
 
 
 def _is_on(job: Job, node: str) -> bool:

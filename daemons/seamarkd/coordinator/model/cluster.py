@@ -314,7 +314,8 @@ class Cluster:
         """
         may_return = job.state == "PENDING" and job.generation >= 0 and node in job.places.former_nodes
         order = StopWorkers(0, job.spec.name, max(job.generation, 0), STOP_GRACE, final=not may_return)
-        return self.to_node(node, replace(order, succeeded=job.ending.outcome == "SUCCEEDED"))
+        goes_on = job.state in ("STARTING", "RUNNING")
+        return self.to_node(node, replace(order, succeeded=job.ending.outcome == "SUCCEEDED", goes_on=goes_on))
 
     def roster(self, now: float, job: Job) -> Roster:
         """Builds the ``Roster`` message with the job's current members."""

@@ -21,6 +21,7 @@ MEMORY_NAME = "seamark-memory"
 SAVE_ORDER = b"/save order "
 CLOSING_ORDER = b"closing order "
 INTERRUPTED, SAVES_AT_SIGTERM, DEBUGGER_QUIT = (1 << 41) - 1, (1 << 41) - 2, (1 << 41) - 3
+ON_OTHER_HOSTS = (1 << 41) - 4
 NAMES_PAGE = 4096
 """Page size of the table of area names at the start of the job's memory. No name crosses a page boundary."""
 
