@@ -127,10 +127,20 @@ def test_the_writer_of_a_drain_ends_if_the_job_goes_on(tmp_path: Path) -> None:
     play(scenario())
 
 
-def test_a_writer_that_makes_progress_gets_its_time_again(tmp_path: Path) -> None:
+WRITES = "open(os.devnull, 'wb').write(bytes(2 << 20))"
+CHILD_WRITES = f"""reader, writer = os.pipe()
+    if not os.fork():
+        {WRITES}
+        os.write(writer, b".")
+        time.sleep(100)
+    os.read(reader, 1)"""
+
+
+@pytest.mark.parametrize("code", [WRITES, CHILD_WRITES], ids=["itself", "its transfer process"])
+def test_a_writer_that_makes_progress_gets_its_time_again(tmp_path: Path, code: str) -> None:
     async def scenario() -> None:
         async with job(tmp_path, pause="100", timeout="0.2") as (session, worker):
-            writes = "    open(os.devnull, 'wb').write(bytes(2 << 20))\n    print(os.getpid()"
+            writes = f"    {code}\n    print(os.getpid()"
             (tmp_path / "seamark/_storage/last_save.py").write_text(WRITER.replace("    print(os.getpid()", writes))
             stop = asyncio.ensure_future(session.client.stop(20))
             await session.printed("writer")

@@ -16,7 +16,7 @@ from collections.abc import Mapping
 
 from ..base.log import log_line
 from ..base.memory import AFTER_EXEC, MEMORY_FD, has_closing_order, has_save_order
-from ..base.processes import Signal, send_signals
+from ..base.processes import Signal, descendants, send_signals
 from ..shared import job_settings
 from .job_code import JobCode
 
@@ -28,6 +28,12 @@ LEAST_PROGRESS = 1 << 20
 """Bytes that the writer must write within one timeout period to be granted another period."""
 KILL_SECONDS = 2.0
 """Seconds to wait for a killed writer to exit. On a dead mount, it may never exit."""
+
+
+def _bytes_written(pid: int) -> int:
+    with contextlib.suppress(OSError, KeyError), open(f"/proc/{pid}/io") as counts:
+        return int(dict(map(str.split, counts))["wchar:"])
+    return 0
 
 
 class Writer:
@@ -127,8 +133,9 @@ class Writer:
 
     def _makes_progress(self) -> bool:
         before, self._periods = self._written, self._periods + 1
-        with contextlib.suppress(OSError, KeyError), open(f"/proc/{self._pid}/io") as counts:
-            self._written = int(dict(map(str.split, counts))["wchar:"])
+        with contextlib.suppress(OSError):
+            # A slow bucket may need several periods for the chunks that the writer has passed to its transfer process.
+            self._written = sum(map(_bytes_written, [self._pid, *descendants(self._pid)]))
         return self._written >= before + LEAST_PROGRESS and self._periods < SAVE_PERIODS
 
     def reaped(self, pid: int, status: int) -> None:
