@@ -19,13 +19,17 @@ MOST_OBJECTS = 300
 MOST_ITEMS = 32
 """The maximum length of a searched container. Longer ones are assumed to hold samples, not transforms or datasets."""
 
+type _Member = tuple[str, dict[str, Any], Any, Any]
+"""The path, owning dict, name and value of an attribute. A container's item has an empty name."""
+
 _first_numbers: dict[int, dict[str, Any]] = {}
 """Maps the id of each live loader to its numeric attributes when it was first seen."""
 
 
 def generators_in(thing: object) -> dict[str, Any]:
     """Returns the RNGs in ``thing`` and its nested objects, keyed by attribute path."""
-    return {path: value for path, _, _, value in _attributes_in(thing) if is_generator(type(value))}
+    objects = (member for member in _attributes_in(thing) if type(member[-1]) not in SCALARS)
+    return {path: value for path, _, _, value in objects if is_generator(type(value))}
 
 
 def epoch_counters_in(dataset: object) -> dict[str, tuple[dict[str, Any], str]]:
@@ -99,8 +103,8 @@ def set_numbers(loader: object, values: Mapping[str, Any]) -> None:
 
 
 def _numbers_in(loader: object) -> tuple[dict[str, tuple[dict[str, Any], str, Any]], dict[str, Any]]:
-    found = {path: place for path, *place in _attributes_in(loader) if type(place[-1]) in (int, float, bool)}
-    numbers = {path: (attributes, name, value) for path, (attributes, name, value) in found.items() if name}
+    found = (member for member in _attributes_in(loader) if type(member[-1]) in (int, float, bool))
+    numbers = {path: (attributes, name, value) for path, attributes, name, value in found if name}
     first = _first_numbers.get(id(loader), {path: value for path, (_, _, value) in numbers.items()})
     if id(loader) not in _first_numbers:
         with contextlib.suppress(TypeError):  # a list has no weak references, and counts nothing
@@ -111,34 +115,38 @@ def _numbers_in(loader: object) -> tuple[dict[str, tuple[dict[str, Any], str, An
 
 def parts_of_loader(root: object) -> Iterator[tuple[str, Any]]:
     """Yields the path and object of ``root``, and of the samplers, datasets and transforms that it leads to."""
+    return ((path, thing) for path, thing, _ in _walk(root))
+
+
+def _attributes_in(root: object) -> list[_Member]:
+    """Returns all nested attributes and items."""
+    return [member for _, _, members in _walk(root) for member in members]
+
+
+def _walk(root: object) -> Iterator[tuple[str, Any, list[_Member]]]:
     found: list[tuple[str, Any]] = [("", root)]
     seen = {id(root)}
     for path, thing in found:
-        yield path, thing
-        for inner_path, _, value in _members(path, thing):
-            if id(value) not in seen and len(found) < MOST_OBJECTS and _is_part_of_loader(value):
+        members = _members(path, thing)
+        yield path, thing, members
+        for inner_path, _, _, value in members:
+            is_new = type(value) not in SCALARS and id(value) not in seen
+            if is_new and len(found) < MOST_OBJECTS and _is_part_of_loader(value):
                 seen.add(id(value))
                 found.append((inner_path, value))
 
 
-def _attributes_in(root: object) -> Iterator[tuple[str, Any, Any, Any]]:
-    """Yields the path, owning dict, name and value of each nested attribute. Container items have an empty name."""
-    for path, thing in parts_of_loader(root):
-        attributes = attributes_of(thing)
-        for inner_path, name, value in _members(path, thing):
-            yield inner_path, attributes, name, value
-
-
-def _members(path: str, thing: Any) -> list[tuple[str, Any, Any]]:
+def _members(path: str, thing: Any) -> list[_Member]:
+    attributes = attributes_of(thing)
     if type(thing) in (list, tuple, dict) and len(thing) <= MOST_ITEMS:
         items = thing.values() if type(thing) is dict else thing
-        return [(f"{path}[{index}]", "", value) for index, value in enumerate(list(items))]
-    return [(f"{path}.{name}", name, value) for name, value in list(attributes_of(thing).items())]
+        return [(f"{path}[{index}]", attributes, "", value) for index, value in enumerate(list(items))]
+    return [(f"{path}.{name}", attributes, name, value) for name, value in list(attributes.items())]
 
 
 def _is_part_of_loader(thing: object) -> bool:
     kind = type(thing)
-    if kind in SCALARS or issubclass(kind, type) or kind_of(thing) is not Kind.OPEN:
+    if issubclass(kind, type) or kind_of(thing) is not Kind.OPEN:
         return False
     if issubclass(kind, nn.Module):
         # The transformations of torchvision are modules.

@@ -195,7 +195,8 @@ class Packer:
         forms = map(operator.attrgetter("device", "dtype", "shape"), tensors)
         for (device, _, _), group in _grouped(tensors, forms).items():
             for rows in self._stacks_of(group):
-                with torch.no_grad():
+                # Autocast refuses to stack tensors of the other half precision.
+                with torch.no_grad(), torch.autocast(device.type, enabled=False):
                     stack = torch.stack(rows).cpu()
                 self._place(rows, self._add("tensors", self._writer.value(stack), gpu.place_of(device))[1])
 

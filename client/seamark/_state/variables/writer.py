@@ -77,6 +77,8 @@ class Budget(NamedTuple):
 WHOLE = Budget(math.inf, math.inf)
 SMALL = Budget(2_000, 1 << 20)
 """The budget for the start-of-epoch state, which is taken in each epoch and is a part of each of its snapshots."""
+SHORT_SERIES = 16
+"""The length above which the start-of-epoch state packs a list of tensors or NumPy numbers, such as losses."""
 RESERVE = 0.1
 """The share of the memory that the copies for a snapshot must leave free."""
 UNCHECKED_BYTES = 8 << 20
@@ -171,7 +173,8 @@ class VariableWriter:
         if self._left_out.covers_path(node.path) or has_its_first_hooks(holder):
             return
         self._is_in_data_set = node.is_data_set
-        if part in (ITEMS, SEQUENCE) and kinds.length(thing, part) > max(LONG, len(holder.first)):
+        length = kinds.length(thing, part) if part in (ITEMS, SEQUENCE) else 0
+        if length > len(holder.first) and (length > LONG or part == SEQUENCE):
             self._add_whole(node.path, thing, part)
             return
         now = kinds.contents(thing, part)
@@ -332,6 +335,8 @@ class VariableWriter:
         self.use(1)
         if id(thing) in self._written:
             return "new", self._written[id(thing)][0]
+        if type(thing) in (dict, list, tuple) and (node := self._node_of_row(thing)):
+            return self._add_node(thing, node)
         if (kind := kinds.kind_of(thing)) is Kind.ATOM:
             return _atom(thing)
         if old := self._baseline.node_of(thing) or self._baseline.twin_of(thing):
@@ -341,9 +346,7 @@ class VariableWriter:
         if is_plain_reference and (old := self._baseline.node_of(thing())):
             return "weak", old.path
         if node := self._packer.member(thing) or self._node_of_input(thing, kind):
-            self._written[id(thing)] = len(self.nodes), thing
-            self.nodes.append(node)
-            return "new", len(self.nodes) - 1
+            return self._add_node(thing, node)
         if type(thing) in kinds.SENTINELS and kinds.find_loaded(thing.__module__, thing.__name__) is thing:
             return "atom", "sentinel", (thing.__module__, thing.__name__)
         if kind is Kind.OF_PROCESS and (kinds.is_unreadable_data(thing) or kinds.sign_of_opaque(thing)):
@@ -364,9 +367,7 @@ class VariableWriter:
         if kind is Kind.ITERATOR and position is None:
             self._leave_to_census(thing)
             return "left", 0
-        number = len(self.nodes)
-        self._written[id(thing)] = number, thing
-        self.nodes.append(None)
+        _, number = self._add_node(thing, None)
         if position:
             self.nodes[number] = "iterator", self.value(position[0]), position[1]
         elif is_subclass:
@@ -379,6 +380,27 @@ class VariableWriter:
         else:
             self.nodes[number] = self._node_of_data(thing) if kind is Kind.DATA else self._node_of_object(thing)
         return "new", number
+
+    def _add_node(self, thing: Any, node: tuple[Any, ...] | None) -> tuple[str, int]:
+        number = len(self.nodes)
+        self._written[id(thing)] = number, thing
+        self.nodes.append(node)
+        return "new", number
+
+    def _node_of_row(self, row: Any) -> tuple[Any, ...] | None:
+        """Returns the node of a short, new dict, list or tuple of scalars, and None for any other.
+
+        This is a shortcut to the result of `_node_of_object`, because each epoch writes all rows of a history.
+        """
+        if len(row) > LONG or id(row) in self._baseline.nodes or self._packer.member(row):
+            return None
+        keys = list(row) if type(row) is dict else None
+        values = list(row if keys is None else row.values())
+        scalars = keys + values if keys else values
+        if not SCALARS.issuperset(map(type, scalars)) or self._baseline.is_closed(row) or "__spec__" in scalars:
+            return None
+        self.use(len(scalars) / 10)
+        return "object", ("builtins", type(row).__name__), {SEQUENCE if keys is None else ITEMS: (keys, values)}, None
 
     def _leave_to_census(self, thing: Any) -> None:
         # What a data set reads is a part of its loader's position.
@@ -403,8 +425,9 @@ class VariableWriter:
         # The copy of a long container would take longer than all the rest.
         if length / 10 > self._values:
             raise _TooLarge
+        is_packed = length > LONG or (length > SHORT_SERIES and self._room is not WHOLE and _is_series(thing))
         # A column has no place for the name of an item.
-        if length > LONG and not (self._left_out.names and self._left_out.leads_to_one(self._path)):
+        if is_packed and not (self._left_out.names and self._left_out.leads_to_one(self._path)):
             keys = [self._packer.column(kinds.keys_of(thing))] if part == ITEMS else None
             return keys, [self._packer.column(list(kinds.members(thing, part)))]
         if part == SEQUENCE:
@@ -513,6 +536,13 @@ def _atom(thing: Any) -> tuple[Any, ...]:
     if isinstance(thing, enum.Enum):
         return "atom", "enum", (*class_name(thing), thing.name)
     return next(("atom", name, plain(thing)) for name, (kind, plain, _) in ATOMS.items() if isinstance(thing, kind))
+
+
+def _is_series(thing: Any) -> bool:
+    """Whether ``thing`` is a list of tensors or NumPy numbers. A restore makes these anew, also without a pack."""
+    if type(thing) not in (list, deque):
+        return False
+    return all(kind is torch.Tensor or issubclass(kind, np.number) for kind in set(map(type, thing)))
 
 
 def _is_plain_subclass(thing: Any) -> bool:
