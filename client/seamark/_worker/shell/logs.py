@@ -30,6 +30,8 @@ TEE_TIMEOUT, TEE_PAUSE = 2.0, 0.05
 """The seconds to wait for ``tee`` to empty its pipe, and for it to write what it has read."""
 PATIENCE = 5.0
 """The seconds to wait for a bucket that does not answer."""
+SEARCHED_BYTES = 1 << 20
+"""The least size of the pieces in which a log is searched."""
 
 
 class ShellLog(NamedTuple):
@@ -57,7 +59,7 @@ class ShellLog(NamedTuple):
         """Prints the part that an earlier job has written again, unless the log still has it."""
         with contextlib.suppress(OSError):
             earlier = _store(run).get(COPY.format(own_host()))
-            if earlier not in _read(self.path):
+            if not _contains(self.path, earlier):
                 # Only through the shell's own descriptor does the later output come behind it.
                 with open(os.dup(1), "wb") as output:
                     output.write(earlier)
@@ -108,9 +110,10 @@ def _keep(run: str, host: str) -> None:
     store = _store(run)
     copy = COPY.format(host)
     path, start = json.loads(store.get(PLACE.format(host)))
-    part = _read(path)[start:]
+    kept = len(store.get(copy)) if copy in store.listing().objects else 0
+    part = _read(path, start)
     # A job that has ended before it could restore the log has left less.
-    if copy not in store.listing().objects or len(part) >= len(store.get(copy)):
+    if len(part) >= kept:
         _replace(run, copy, part)
 
 
@@ -159,7 +162,19 @@ def _is_same(link: str, status: os.stat_result) -> bool:
     return False
 
 
-def _read(path: str) -> bytes:
+def _contains(path: str, part: bytes) -> bool:
+    """Whether a file contains ``part``. A log that many jobs have appended to may not fit into memory."""
+    stride = max(len(part), SEARCHED_BYTES)
+    with io.BufferedReader(io.FileIO(path)) as file:
+        for start in range(0, os.fstat(file.fileno()).st_size + 1, stride):
+            file.seek(start)
+            if part in file.read(stride + len(part)):
+                return True
+    return False
+
+
+def _read(path: str, start: int = 0) -> bytes:
     # The hooks of --auto-resume would take a file that ``open`` reads for the script's.
     with io.FileIO(path) as file:
+        file.seek(start)
         return file.readall()
