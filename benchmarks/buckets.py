@@ -48,9 +48,10 @@ def one_turn(system: str, url: str, megabytes: int, home: Path) -> Figures:
     import torch
     import torch.distributed.checkpoint as dcp
 
-    from seamark._storage.catalog import StepContents, steps_in
+    from seamark._storage.catalog import steps_in
     from seamark._storage.disk.object_directory import open_directory
     from seamark._storage.export import SavedModel, export
+    from seamark._storage.step_contents import StepContents
 
     warnings.simplefilter("ignore")
     weights = {str(at): torch.rand(TENSOR_MEGABYTES * 250_000) for at in range(megabytes // TENSOR_MEGABYTES)}

@@ -11,10 +11,11 @@ from seamark._checkpoint_files.marks import CheckpointError
 from seamark._engine.pruning import keep_only
 from seamark._objects.archive import Archive
 from seamark._state.schema import VERSION, Position, entries
-from seamark._storage.catalog import StepContents, steps_in, trainings_in
+from seamark._storage.catalog import steps_in, trainings_in
 from seamark._storage.disk.disk_storage import DiskStorage
 from seamark._storage.disk.object_directory import open_directory
 from seamark._storage.disk.rollback import drop_later
+from seamark._storage.step_contents import StepContents
 from support.one_rank import Call
 
 

@@ -26,7 +26,8 @@ from collections.abc import Callable
 
 import torch
 
-from seamark._state.encoding import HEADER_LIMIT, HealingError, memory_of, pack, unpack
+from seamark._state.encoding import HEADER_LIMIT, memory_of, pack, unpack
+from seamark._state.skeletons import HealingError
 
 __all__ = ["HealingError", "StateServer", "fetch_state"]
 

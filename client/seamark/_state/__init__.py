@@ -1,7 +1,7 @@
 """Serializes a run's state from the script's objects to tensors and bytes, and restores it.
 
-``schema`` defines the packed state format, ``encoding`` converts it to bytes, and ``checksums`` compares tensors.
-``loop_state`` is the engine's interface to a run's state.
+``schema`` defines the packed state format, ``encoding`` and ``skeletons`` convert it to bytes and back, and
+``checksums`` compares tensors. ``loop_state`` is the engine's interface to a run's state.
 
 ``training_state`` packs and loads models and optimizers, using ``state_dicts``, ``stateful``, ``buffers`` and
 ``settings``. For loops without ``live.commit()``, ``tracked_state`` adds ``gradients``, ``ddp_state`` and the loop

@@ -25,17 +25,14 @@ import msgspec
 import numpy as np
 import torch
 
+from seamark._state.skeletons import DEPTH_LIMIT, DICT, INT, LIST, ORDERED, TENSOR, TUPLE, HealingError, read_skeleton
 from seamark._torch import gpu
-from seamark._torch.modules import STATE_METADATA
+from seamark._torch.names import STATE_METADATA
 from seamark._torch.tensors import is_sharded
 
 HEADER_LIMIT = 32 << 20
 """The maximum size in bytes of a skeleton that one replica group sends to another."""
-DEPTH_LIMIT = 100
 DIMENSIONS_LIMIT = 64
-
-# The first element of every array in a skeleton.
-LIST, TUPLE, DICT, ORDERED, INT, TENSOR = range(6)
 
 DTYPES: dict[str, torch.dtype] = {
     str(dtype).removeprefix("torch."): dtype
@@ -53,10 +50,6 @@ CARRIERS: dict[int, torch.dtype] = {
 
 
 _SCALARS = {type(None), bool, float, str, bytes}
-
-
-class HealingError(RuntimeError):
-    """A state could not be fetched; the message says from where, and why. The caller keeps its own state."""
 
 
 def pack(state: object) -> tuple[bytes, list[torch.Tensor]]:
@@ -152,52 +145,13 @@ def unpack(skeleton: bytes | bytearray, fill: Callable[[torch.Tensor], None]) ->
     Raises:
         HealingError: these bytes are not a skeleton, or there is too little memory.
     """
-    try:
-        packed = msgpack.unpackb(
-            skeleton, raw=False, unicode_errors="surrogatepass", use_list=False, max_map_len=0, max_ext_len=0
-        )
-    except (ValueError, RecursionError, msgpack.UnpackException) as error:
-        raise HealingError(f"the skeleton is not msgpack ({error})") from None
-    return _restored(packed, fill, 0)
 
-
-def _restored(packed: Any, fill: Callable[[torch.Tensor], None], depth: int) -> object:
-    if packed is None or type(packed) in (bool, int, float, str, bytes):
-        return packed
-    if type(packed) is not tuple or not packed or depth > DEPTH_LIMIT:
-        raise HealingError("the skeleton has something that is no value")
-    tag, *rest = packed
-    if tag == INT and len(rest) == 1 and type(rest[0]) is bytes:
-        return int.from_bytes(rest[0], signed=True)
-    if tag == TENSOR:
-        tensor = _allocated(rest)
+    def tensor_of(description: list[Any]) -> torch.Tensor:
+        tensor = _allocated(description)
         fill(tensor)
         return tensor
-    if tag in (LIST, TUPLE):
-        items = [_restored(item, fill, depth + 1) for item in rest]
-        return items if tag == LIST else tuple(items)
-    if tag == DICT:
-        return _filled({}, rest, fill, depth)
-    if tag == ORDERED and rest:
-        ordered: OrderedDict[object, object] = OrderedDict()
-        metadata = _restored(rest[0], fill, depth + 1)
-        if metadata is not None:
-            setattr(ordered, STATE_METADATA, metadata)
-        return _filled(ordered, rest[1:], fill, depth)
-    raise HealingError("the skeleton has an array that is no value")
 
-
-def _filled(
-    mapping: dict[object, object], rest: list[Any], fill: Callable[[torch.Tensor], None], depth: int
-) -> dict[object, object]:
-    if len(rest) % 2:
-        raise HealingError("the skeleton has a key without a value")
-    for key, item in zip(rest[::2], rest[1::2], strict=True):
-        restored = _restored(key, fill, depth + 1)
-        if type(restored) not in (str, int) or restored in mapping:
-            raise HealingError("the skeleton has a key that is invalid, or twice")
-        mapping[restored] = _restored(item, fill, depth + 1)
-    return mapping
+    return read_skeleton(skeleton, tensor_of)
 
 
 def _allocated(description: list[Any]) -> torch.Tensor:

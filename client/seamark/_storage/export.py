@@ -19,7 +19,7 @@ from seamark._checkpoint_files.marks import CheckpointError
 from seamark._state.checksums import content_of
 from seamark._state.resharding import copy_overlap
 from seamark._state.schema import BUFFERS, OFFSETS, metadata
-from seamark._storage.catalog import StepContents
+from seamark._storage.step_contents import StepContents
 from seamark._torch.modules import public_name
 
 STATE_DICTS, SAFETENSORS = (".pt", ".pth", ".bin"), ".safetensors"

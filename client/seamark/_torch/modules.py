@@ -8,8 +8,6 @@ from typing import Any
 
 from torch import nn
 
-STATE_METADATA = "_metadata"
-"""The attribute of a module's ``state_dict`` with version numbers, which ``load_state_dict`` reads."""
 SUBMODULES = "_modules"
 """The attribute of a module with its children by name."""
 STRUCTURE = frozenset({SUBMODULES, "_parameters", "_buffers"})

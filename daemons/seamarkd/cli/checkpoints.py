@@ -132,7 +132,7 @@ def export(location: str, output: Path, step: int | None, name: str | None, shar
     FSDP2 and tensor parallelism are merged. No existing file is replaced.
     """
     from seamark._storage import export as exporting
-    from seamark._storage.catalog import StepContents
+    from seamark._storage.step_contents import StepContents
 
     if output.suffix not in exporting.STATE_DICTS and importlib.util.find_spec("safetensors") is None:
         raise CommandError(
@@ -235,7 +235,7 @@ def _nothing_in(location: str) -> str:
 
 
 def _damage_of(saved: SavedStep) -> str:
-    from seamark._storage.catalog import StepContents
+    from seamark._storage.step_contents import StepContents
 
     try:
         with _progress(f"verifying step {saved.step}", saved.size) as advance:

@@ -5,5 +5,5 @@ all exist. Both use a ``state_directory``, which is either a ``directory`` of fi
 bucket or on a mount. ``snapshot_files`` is the format of the shares, ``snapshot_places`` stores emergency checkpoints,
 and ``rollback`` implements ``--resume-step``. If a disk is nearly full, ``room`` decides which checkpoints to remove,
 and ``giving_way`` removes them. ``anchor_storage`` keeps the anchor in a subfolder, and ``last_with_files`` the last
-checkpoint that has the script's files.
+checkpoint that has the script's files. ``summaries`` reads a part's origin and loss without torch.
 """

@@ -14,8 +14,6 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
-import torch
-
 from seamark._checkpoint_files.files import make_directory, names_in, path_of, steps
 from seamark._checkpoint_files.job_lock import lock_directory
 from seamark._checkpoint_files.marks import CheckpointError
@@ -24,10 +22,11 @@ from seamark._checkpoint_files.reading import examine, load
 from seamark._checkpoint_files.saving import SaveGuard, note_saved, remove, remove_older, save_behind
 from seamark._objects.chunks import Piece
 from seamark._objects.mount import Mount
-from seamark._state.schema import Metadata, PackedState, Shard, metadata
+from seamark._state.schema import Metadata, PackedState, Shard
 from seamark._storage.disk import snapshot_files
 from seamark._storage.disk.snapshot_files import EMERGENCY, KINDS, REGULAR
 from seamark._storage.disk.state_directory import SavedFile, StateDirectory, name_of_part
+from seamark._storage.disk.summaries import summary_in_file
 from seamark._storage.memory.description import Description
 from seamark._storage.memory.retention import Version
 from seamark._worker.connection.notices import tell_user
@@ -72,6 +71,8 @@ class SavedSnapshot:
         Unlike ``mmap``, torch keeps no file descriptor open. This matters because a job may have more files than a rank
         has descriptors.
         """
+        import torch
+
         assert self.description is not None
         try:
             size = self.description.size
@@ -190,6 +191,8 @@ class Directory(StateDirectory):
         Its tensors are mapped from the file, so the ranks of a host share their memory. Copy what has to last: on a
         network file system they become invalid when a later save removes the file.
         """
+        import torch
+
         path = path_of(self.of(part), step)
         if not path.exists():
             return None
@@ -198,13 +201,13 @@ class Directory(StateDirectory):
         if torch.serialization.get_default_mmap_options() == mmap.MAP_PRIVATE:
             # Some file systems can't map a file. Any other error comes again, with an explanation.
             with contextlib.suppress(Exception):
-                return _mapped(path)
+                return torch.load(path, map_location="cpu", mmap=True, weights_only=True)
         return load(checkpoint)
 
     def read_metadata(self, part: Shard, step: int) -> Metadata | None:
         try:
-            return metadata(_mapped(path_of(self.of(part), step)))
-        except Exception:  # torch has many errors for a damaged file
+            return summary_in_file(path_of(self.of(part), step))
+        except Exception:  # zipfile and pickle have many errors for a damaged file
             return None
 
     def write(
@@ -259,7 +262,3 @@ class Directory(StateDirectory):
             is_emergency = is_snapshot and path.parent.name.startswith(EMERGENCY)
             with contextlib.suppress(FileNotFoundError):
                 yield SavedFile(step, is_snapshot, is_emergency, path.stat().st_size, path.stat().st_mtime)
-
-
-def _mapped(path: Path) -> Any:
-    return torch.load(path, map_location="cpu", mmap=True, weights_only=True)

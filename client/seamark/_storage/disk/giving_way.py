@@ -10,9 +10,9 @@ from seamark._base.disk_space import NO_ROOM, free_bytes
 from seamark._base.script_files import largest_checkpoint, sizes_on_disk_of
 from seamark._base.shown_paths import shown_path
 from seamark._checkpoint_files.marks import CheckpointError
-from seamark._storage.disk.reader import newest_step, parts_of_step
+from seamark._storage.disk.reader import newest_step
 from seamark._storage.disk.room import DiskSpace, Removal, has_plenty, plan_checkpoint, removal_for_script
-from seamark._storage.disk.state_directory import StateDirectory
+from seamark._storage.disk.state_directory import StateDirectory, parts_of_step
 from seamark._worker.connection.notices import report_found, tell_user
 
 SHORT_OF_ROOM: set[str] = set()

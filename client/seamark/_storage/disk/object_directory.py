@@ -1,5 +1,7 @@
 """Stores checkpoint parts in a bucket or a mounted bucket.
 
+``seamark checkpoints list`` uses this module, so only the functions that need torch import it.
+
 A part's header is the skeleton of its state (``_state/encoding.py``). Its data holds the tensors in order, each aligned
 to `ALIGNMENT`. A part can therefore be uploaded directly from a snapshot, and tensors can be read individually.
 """
@@ -11,10 +13,9 @@ import functools
 import os
 import time
 from collections.abc import Collection, Iterable, Iterator
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
-import torch
 
 from seamark._base.exceptions import RestartAbort
 from seamark._checkpoint_files.job_lock import WrongDirectory
@@ -26,14 +27,16 @@ from seamark._objects.chunks import ChunkedFile, DamagedObject, Piece
 from seamark._objects.locations import OF_FILES, check_access, store_at
 from seamark._objects.saves import Upload
 from seamark._objects.store import ObjectStore, abort_after
-from seamark._state.encoding import HealingError, memory_of, pack, unpack
 from seamark._state.schema import Metadata, PackedState, Shard, metadata
+from seamark._state.skeletons import HealingError, read_skeleton
 from seamark._storage.disk.directory import KEPT, Directory
 from seamark._storage.disk.state_directory import SavedFile, StateDirectory, name_of_part
-from seamark._storage.inbox import HostInbox, read_once
+from seamark._storage.disk.summaries import summary_of
 from seamark._storage.memory.description import Description, decode
-from seamark._torch.group import own_rank
 from seamark._worker.connection.notices import abort_job, print_line, tell_user
+
+if TYPE_CHECKING:
+    import torch
 
 ALIGNMENT = 64
 LINE_EVERY = 10.0
@@ -107,6 +110,8 @@ class ObjectDirectory(StateDirectory):
         self._listed = None
 
     def look_together(self) -> None:
+        from seamark._storage.inbox import read_once
+
         def listing(_: str) -> bytes:
             return msgspec.msgpack.encode(list(self._published().items()))
 
@@ -131,6 +136,8 @@ class ObjectDirectory(StateDirectory):
         return [StoredSnapshotFile(self._archive, each) for each in self._files_of_ranks(step).values()]
 
     def snapshots_together(self, step: int) -> list[StoredSnapshotFile]:
+        from seamark._storage.inbox import read_once
+
         files = self._files_of_ranks(step)
 
         def head_of(name: str) -> bytes:
@@ -169,6 +176,8 @@ class ObjectDirectory(StateDirectory):
             raise CheckpointError(f"{self.path} has no manifest of step {step}")
 
     def share_download(self, step: int) -> None:
+        from seamark._storage.inbox import HostInbox
+
         self._shared = {}
         if upload := self._complete().get(((), step)):
             with contextlib.suppress(DamagedObject):
@@ -186,8 +195,11 @@ class ObjectDirectory(StateDirectory):
         return state
 
     def map(self, part: Shard, step: int) -> tuple[Any, ChunkedFile | None]:
-        own = self._uploads_of(part, step)
-        if (upload := self._complete().get((part, step)) or max(own, key=lambda each: each.id, default=None)) is None:
+        import torch
+
+        from seamark._state.encoding import unpack
+
+        if (upload := self._upload_to_read(part, step)) is None:
             return None, None
         offset = 0
 
@@ -204,13 +216,22 @@ class ObjectDirectory(StateDirectory):
             return unpack(file.header(), place), file
 
     def read_metadata(self, part: Shard, step: int) -> Metadata | None:
-        with contextlib.suppress(CheckpointError):
-            return metadata(state) if (state := self.map(part, step)[0]) else None
+        if (upload := self._upload_to_read(part, step)) is None:
+            return None
+        with contextlib.suppress(CheckpointError), _refusing_damage():
+            state = read_skeleton(self._archive.open(upload).header())
+            return summary_of(state) if state else None
         return None
+
+    def _upload_to_read(self, part: Shard, step: int) -> Upload | None:
+        own = self._uploads_of(part, step)
+        return self._complete().get((part, step)) or max(own, key=lambda each: each.id, default=None)
 
     def write(
         self, part: Shard, step: int, state: PackedState, guard: SaveGuard | None, complete: int | None = None
     ) -> None:
+        from seamark._state.encoding import pack
+
         own, (skeleton, tensors) = metadata(state), pack(state)
         name, parts = name_of_part(part) or "whole", len(set(own.get("parts", [()])))
         self._publish((step, own.get("attempt") or "", name, parts), skeleton, _bytes_of(tensors), guard)
@@ -269,6 +290,8 @@ def _part_of(upload: Upload) -> Shard:
 
 
 def _bytes_of(tensors: Collection[torch.Tensor]) -> Iterator[Piece]:
+    from seamark._state.encoding import memory_of
+
     for tensor in tensors:
         yield from (memory_of(tensor), bytes(-tensor.nbytes % ALIGNMENT))
 
@@ -285,6 +308,8 @@ def _with_progress(file: ChunkedFile, upload: Upload, store: ObjectStore) -> Chu
     done, size, printed_at = 0, file.size, time.monotonic()
 
     def count(more: int) -> None:
+        from seamark._torch.group import own_rank
+
         nonlocal done, printed_at
         done += more
         if time.monotonic() - printed_at > LINE_EVERY and own_rank() == 0:

@@ -16,10 +16,9 @@ from seamark._state.resharding import NewPart
 from seamark._state.schema import KEYS, Shard, metadata
 from seamark._state.transfer import exchange
 from seamark._storage.disk.directory import KEPT
-from seamark._storage.disk.state_directory import StateDirectory, name_of_part
+from seamark._storage.disk.state_directory import StateDirectory, name_of_part, parts_of_step, snapshot_of_step
 from seamark._storage.interface import Found, Template
-from seamark._storage.memory.description import is_complete
-from seamark._storage.memory.index import HasSnapshot, SnapshotFinder, small_entry
+from seamark._storage.memory.index import SnapshotFinder
 from seamark._storage.memory.sharing import own_host
 from seamark._torch.group import gather, of_rank, own_rank
 from seamark._worker.connection.notices import tell_user
@@ -147,7 +146,7 @@ class StateReader:
         disk = self._directory
         when_damaged = f"a file of step {step} in {disk.path} does not match its checksum, and is not used"
         files = disk.snapshots_together(step)
-        versions = [version_of(small_entry(file.description, KEYS["version"])) for file in files if file.description]
+        versions = [version_of(file.description.small_entry(KEYS["version"])) for file in files if file.description]
         check_version(max(gather(max(versions, default=0))), disk.path)
         finder = SnapshotFinder(files, own_host(), when_damaged, is_remote=disk.has_manifests)
         _, found = finder.restore(self._shards, template)
@@ -276,24 +275,6 @@ def newest_step(directory: StateDirectory, until: int = sys.maxsize) -> int | No
     return next(
         (at for at in steps if at in proven or snapshot_of_step(directory, at) or parts_of_step(directory, at)), None
     )
-
-
-def snapshot_of_step(directory: StateDirectory, step: int) -> list[HasSnapshot]:
-    """Returns the files of a complete checkpoint of ``step`` in snapshot format, or an empty list if there is none."""
-    files = [(file, file.description) for file in directory.snapshots(step) if file.description]
-    for version in sorted({found.version for _, found in files}):
-        if is_complete([found for _, found in files if found.version == version]):
-            return [file for file, found in files if found.version == version]
-    return []
-
-
-def parts_of_step(directory: StateDirectory, step: int) -> list[Shard]:
-    """Returns the parts of the checkpoint of ``step``, or an empty list if no single attempt wrote all of them."""
-    parts = (part for part in directory.parts() if step in directory.steps(part))
-    saved = {part: found for part in parts if (found := directory.read_metadata(part, step)) is not None}
-    origins = {part: (found.get("attempt"), found.get("parts") or [()]) for part, found in saved.items()}
-    complete = (origin[1] for origin in origins.values() if all(origins.get(part) == origin for part in origin[1]))
-    return list(dict.fromkeys(next(complete, [])))
 
 
 def has_saved_state(directory: StateDirectory) -> bool:

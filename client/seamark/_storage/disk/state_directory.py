@@ -8,7 +8,7 @@ import contextlib
 import time
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from seamark._checkpoint_files.saving import SaveGuard
 from seamark._checkpoint_files.streams import Streaming
@@ -16,9 +16,11 @@ from seamark._objects import saves
 from seamark._objects.chunks import ChunkedFile, Piece
 from seamark._objects.store import ObjectStore
 from seamark._state.schema import Metadata, PackedState, Shard
-from seamark._storage.memory.description import Description
-from seamark._storage.memory.index import HasSnapshot
+from seamark._storage.memory.description import Description, is_complete
 from seamark._storage.memory.retention import Version
+
+if TYPE_CHECKING:
+    from seamark._storage.memory.index import HasSnapshot
 
 
 class SavedFile(NamedTuple):
@@ -107,7 +109,7 @@ class StateDirectory(abc.ABC):
 
     @abc.abstractmethod
     def read_metadata(self, part: Shard, step: int) -> Metadata | None:
-        """The metadata of a part, whose tensors are neither read nor verified; None if it can't be read."""
+        """The ``summaries.FIELDS`` of a part, whose tensors are neither read nor verified; None if it can't be read."""
 
     @abc.abstractmethod
     def write(
@@ -189,3 +191,21 @@ class StateDirectory(abc.ABC):
 def name_of_part(part: Shard) -> str:
     """Returns the name of a part's subdirectory, or an empty string for an unsharded state."""
     return "-".join(["shard", *map(str, part)]) if part else ""
+
+
+def snapshot_of_step(directory: StateDirectory, step: int) -> list[HasSnapshot]:
+    """Returns the files of a complete checkpoint of ``step`` in snapshot format, or an empty list if there is none."""
+    files = [(file, file.description) for file in directory.snapshots(step) if file.description]
+    for version in sorted({found.version for _, found in files}):
+        if is_complete([found for _, found in files if found.version == version]):
+            return [file for file, found in files if found.version == version]
+    return []
+
+
+def parts_of_step(directory: StateDirectory, step: int) -> list[Shard]:
+    """Returns the parts of the checkpoint of ``step``, or an empty list if no single attempt wrote all of them."""
+    parts = (part for part in directory.parts() if step in directory.steps(part))
+    saved = {part: found for part in parts if (found := directory.read_metadata(part, step)) is not None}
+    origins = {part: (found.get("attempt"), found.get("parts") or [()]) for part, found in saved.items()}
+    complete = (origin[1] for origin in origins.values() if all(origins.get(part) == origin for part in origin[1]))
+    return list(dict.fromkeys(next(complete, [])))

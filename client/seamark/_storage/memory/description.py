@@ -12,7 +12,8 @@ import msgspec
 import xxhash
 
 from seamark._state.layout import SMALL, Fingerprint, is_trained
-from seamark._state.schema import Content, Shard
+from seamark._state.schema import Content, PackedState, Shard
+from seamark._state.skeletons import read_skeleton
 from seamark._storage.memory.retention import Version
 
 ELSEWHERE = -1
@@ -64,6 +65,11 @@ class Description(msgspec.Struct, array_like=True):
             for content, offset in zip(entry.contents, entry.offsets, strict=True):
                 if content.size and offset != ELSEWHERE and offset + content.size <= self.size:
                     yield content, offset
+
+    def small_entry(self, key: str) -> PackedState:
+        """Returns a packed state with only the entry ``key``, if the snapshot has it. It has None for each tensor."""
+        entry = self.entries.get(key)
+        return dict(read_skeleton(entry.skeleton)) if entry else {}
 
     def encode(self) -> bytes:
         """Serializes the description for the header of a staging buffer."""

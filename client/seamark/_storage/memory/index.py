@@ -135,12 +135,6 @@ def state_of(
     return state
 
 
-def small_entry(description: Description, key: str) -> dict[str, Any]:
-    """Returns a packed state with only the entry ``key``, if the snapshot has it. No tensor is read."""
-    entry = description.entries.get(key)
-    return cast(dict[str, Any], unpack(entry.skeleton, lambda tensor: None)) if entry else {}
-
-
 class SnapshotView(NamedTuple):
     """A zero-copy view of this rank's complete snapshot in the staging buffers. ``data`` is the rank's own buffer."""
 

@@ -19,7 +19,8 @@ from seamark._migrations.run import look_for_former_name
 from seamark._migrations.state import upgrade
 from seamark._state.encoding import from_bytes, pack
 from seamark._state.schema import VERSION, Position, metadata
-from seamark._storage.catalog import StepContents, steps_in
+from seamark._storage.catalog import steps_in
+from seamark._storage.step_contents import StepContents
 from support.released import RELEASED
 from support.stored_trainings import LAUNCHER
 
