@@ -19,7 +19,7 @@ from seamark._storage.memory.copying import gpu_piece_bytes
 
 RANKS = 8
 HOOKS = 0.0002
-"""Seconds in each step of 1 s, as `whole_run.py` has measured. They count in full."""
+"""Seconds in each step of 1 s, as `local_disk.py` has measured. They count in full."""
 WIDTH, HIDDEN, KEYS, WORDS, LAYERS = 4096, 14336, 1024, 128256, 32
 """The shapes of Llama 3 8B."""
 PASSES_BEFORE_STEP, PASSES_BESIDE_STEP = 7, 9

@@ -6,6 +6,7 @@ the intervals, and with them the repeated steps, are those that each system woul
 
 from __future__ import annotations
 
+import functools
 import itertools
 import math
 from collections.abc import Iterator, Mapping, Sequence
@@ -82,6 +83,7 @@ def _copy_starts(copy: float, between_snapshots: float) -> Iterator[float]:
         late = began - rested
 
 
+@functools.cache
 def age_on_other_host(copy: float, between_snapshots: float) -> float:
     """Returns the mean age of the newest complete copy on another host."""
     starts = itertools.islice(_copy_starts(copy, between_snapshots), SIMULATED_COPIES + 1)
@@ -111,7 +113,8 @@ def lost_by_seamark(ours: Measured, mix: Mapping[str, float], between_faults: fl
         saves = schedule.following(from_start, ours.step)
         stalls += weight * saves.copies
         ages[MEMORY] += weight * saves.between_copies / 2
-        ages[OTHER_HOST] += weight * age_on_other_host(ours.copy, saves.between_copies)
+        # Whole seconds let most plans share a result.
+        ages[OTHER_HOST] += weight * age_on_other_host(ours.copy, max(1, round(saves.between_copies)))
         ages[STORAGE] += weight * (ours.write + saves.between_writes / 2)
     fault = sum(share * _mean_cost(ours, kind, ages) for kind, share in mix.items())
     return FLOOR / ours.step + stalls * ours.stall + fault / between_faults

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+import itertools
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from statistics import fmean
 from typing import Any
 
@@ -10,7 +12,7 @@ from harness.lost_time import DAY, HOUR
 from harness.lost_time_report import NAMES, markdown_table, percent
 from race import long_run, rules
 from race.long_run import Measured
-from race.rules import ALL, KILL, LOST, NOTICE, Conditions, RaceStep, Span
+from race.rules import ALL, KILL, LOST, NOTICE, RaceStep, Span
 
 Record = Mapping[str, Any]
 
@@ -18,6 +20,8 @@ SYSTEMS = ("seamark", "dcp")
 TITLES = {KILL: "a kill", LOST: "a lost host", NOTICE: "a preempted host", ALL: "both hosts preempted"}
 SOURCES = {rules.MEMORY: "memory", rules.OTHER_HOST: "other host", rules.STORAGE: "storage"}
 RATES = {"2 hours": 2 * HOUR, "day": DAY, "month": 30 * DAY}
+HEADLINES = (("an owned cluster", "2 hours"), ("spot machines", "2 hours"), ("an owned cluster", "month"))
+"""The computed rows of the summary."""
 
 
 def name_of(race: Record) -> str:
@@ -102,39 +106,70 @@ def saves_table(systems: Mapping[str, Measured]) -> str:
     return markdown_table(["measured", *map(NAMES.get, systems)], rows)
 
 
-def long_run_table(ours: Measured, peer: Measured) -> str:
+def _losses(systems: Mapping[str, Measured], cases: Iterable[tuple[str, str]]) -> dict[str, tuple[float, float]]:
+    """Returns the computed losses of Seamark and of the peer, for each mix and rate of failures in ``cases``."""
+    return {
+        f"{mix}, a failure every {rate}": (
+            long_run.lost_by_seamark(systems["seamark"], long_run.MIXES[mix], RATES[rate]),
+            long_run.lost_by_peer(systems["dcp"], long_run.MIXES[mix], RATES[rate]),
+        )
+        for mix, rate in cases
+    }
+
+
+def long_run_table(systems: Mapping[str, Measured]) -> str:
     """Returns the computed loss for each mix and rate of failures."""
-    rows = []
-    for title, mix in long_run.MIXES.items():
-        for rate, between_faults in RATES.items():
-            lost = long_run.lost_by_seamark(ours, mix, between_faults)
-            peers = long_run.lost_by_peer(peer, mix, between_faults)
-            rows.append([f"{title}, a failure every {rate}", percent(lost), percent(peers), f"{lost / peers:.2f}"])
+    losses = _losses(systems, itertools.product(long_run.MIXES, RATES))
+    rows = [[title, percent(ours), percent(peers), f"{ours / peers:.2f}"] for title, (ours, peers) in losses.items()]
     return markdown_table(["computed: time lost in 30 days", *map(NAMES.get, SYSTEMS), "ratio"], rows)
 
 
-def _section(conditions: Conditions, slowdown: float, races: Sequence[Record]) -> Iterator[str]:
-    by_system = {name: [race for race in races if race["system"] == name] for name in SYSTEMS}
-    systems = {name: measured(own) for name, own in by_system.items() if own}
-    rounds = ", ".join(f"{len(by_system[name])} with {NAMES[name]}" for name in systems)
-    busy = [fault["cpu_busy"] for race in races for fault in race["faults"]] or [0.0]
-    yield f"### Storage that takes {conditions.write * slowdown:g} s"
-    yield (
-        f"Rounds: {rounds}. The machine's cores were {100 * fmean(race['cpu_busy'] for race in races):.0f} % busy "
-        f"during the races, and {100 * min(busy):.0f} to {100 * max(busy):.0f} % during a pause."
+def _is_complete(systems: Mapping[str, Measured]) -> bool:
+    """Returns whether both systems have had all their faults."""
+    return len(systems) == len(SYSTEMS) and len(systems["seamark"].faults) == len(TITLES)
+
+
+def summary_table(by_write: Mapping[float, Mapping[str, Measured]]) -> str:
+    """Returns the main figures of both systems, for each time that the storage takes."""
+    columns = []
+    for systems in by_write.values():
+        cells = {}
+        for kind in (KILL, LOST, NOTICE):
+            ours, peers = (fmean(_costs(systems[name], kind)) for name in SYSTEMS)
+            cells[f"{TITLES[kind].capitalize()}, measured"] = f"{ours:.0f} s / {peers:.0f} s ({ours / peers:.2f})"
+        for title, (ours, peers) in _losses(systems, HEADLINES).items():
+            cells[f"{title.capitalize()}, computed"] = f"{percent(ours)} / {percent(peers)} ({ours / peers:.2f})"
+        columns.append(cells)
+    headings = ["Seamark / `dcp.async_save` (ratio)", *(f"A write takes {write:g} s" for write in by_write)]
+    return markdown_table(headings, [[title, *(cells[title] for cells in columns)] for title in columns[0]])
+
+
+def _load(races: Sequence[Record]) -> str:
+    """Returns the sentences on how many races there were, and how busy the machine was."""
+    rounds = Counter(NAMES[race["system"]] for race in races)
+    in_pauses = [100 * fault["cpu_busy"] for race in races for fault in race["faults"]]
+    return (
+        f"Rounds: {', '.join(f'{count} with {name}' for name, count in sorted(rounds.items()))}. The machine's cores "
+        f"were {100 * fmean(race['cpu_busy'] for race in races):.0f} % busy during the races, and "
+        f"{min(in_pauses):.0f} to {max(in_pauses):.0f} % during a pause."
     )
-    yield faults_table(systems)
-    yield saves_table(systems)
-    if len(systems) == len(SYSTEMS) and len(systems["seamark"].faults) == len(TITLES):
-        yield long_run_table(systems["seamark"], systems["dcp"])
 
 
 def described(result: Record) -> tuple[str, list[str]]:
     """Returns the Markdown for the races that have ended with the right result, and the problems of the others."""
-    conditions = Conditions(**result["plan"]["conditions"])
     problems = {name_of(race): problem_of(race, result["reference"]) for race in result["races"]}
-    right = [race for race in result["races"] if race.get("faults") and not problems[name_of(race)]]
+    right = [race for race in result["races"] if not problems[name_of(race)]]
     parts = []
+    complete = {}
     for slowdown in sorted({race["slowdown"] for race in right}):
-        parts += _section(conditions, slowdown, [race for race in right if race["slowdown"] == slowdown])
+        write = result["plan"]["conditions"]["write"] * slowdown
+        races = [race for race in right if race["slowdown"] == slowdown]
+        by_system = {name: [race for race in races if race["system"] == name] for name in SYSTEMS}
+        systems = {name: measured(own) for name, own in by_system.items() if own}
+        parts += [f"### Storage that takes {write:g} s", _load(races), faults_table(systems), saves_table(systems)]
+        if _is_complete(systems):
+            parts.append(long_run_table(systems))
+            complete[write] = systems
+    if complete:
+        parts += ["### Summary", summary_table(complete)]
     return "\n\n".join(parts), [f"{name}: {problem}" for name, problem in problems.items() if problem]

@@ -74,6 +74,7 @@ class Observer:
 
     Attributes:
         steps: those of rank 0.
+        faults: those from which the training has recovered.
         stalls, saves: the copies of the state, and the peer's complete checkpoints.
         copies, uploads: the victim's transfers to the other host and to the storage, while the job trains.
         pids, bits: by rank.
@@ -81,6 +82,7 @@ class Observer:
 
     def __init__(self, inbox: socket.socket, victim: RaceHost, conditions: Conditions) -> None:
         self.steps: list[RaceStep] = []
+        self.faults: list[Record] = []
         self.stalls: list[Span] = []
         self.saves: list[Span] = []
         self.copies: list[Span] = []
@@ -98,6 +100,16 @@ class Observer:
     def now(self) -> float:
         """Returns the seconds since the race began."""
         return round(time.monotonic() - self._began, 3)
+
+    def as_record(self) -> Record:
+        """Returns what it has seen so far, for the result file."""
+        found = {
+            "faults": self.faults,
+            "copies": self.copies,
+            "writes": self.saves or self.uploads,
+            "steps": self.steps,
+        }
+        return {name: [*series] for name, series in found.items()}
 
     def watch_transfers(self) -> None:
         """Begins to add to `copies` and `uploads`."""
@@ -176,26 +188,22 @@ class Race:
 
     def run(self, tell: Callable[[str], None]) -> Record:
         """Returns the raw result, and tells its progress. Raises SystemFailed."""
-        faults = []
         for host in self._hosts:
             self._start(host)
         if self._entry.phases:
             self._wait_until_settled(after=-1)
         for kind, phase in self._entry.phases.items():
             self._wait_for_phase(kind, phase)
-            faults.append(self._fail(kind) | {"phase": phase})
-            outcome = rules.outcomes(self._seen.steps, faults)[kind]
+            self._seen.faults.append(self._fail(kind) | {"phase": phase})
+            outcome = rules.outcomes(self._seen.steps, self._seen.faults)[kind]
             tell(f"{kind}: a pause of {outcome.pause:.0f} s, {outcome.repeated} repeated steps, from {outcome.source}")
-        steps = [*self._seen.steps]
+        measured = self._seen.as_record()
         self._finish()
         logs = [(host.disk / f"work/loss-{host.number}.csv").read_bytes() for host in self._hosts]
         return {
             "bits": [self._seen.bits[host.number] for host in self._hosts],
             "logs": [hashlib.sha256(log).hexdigest() for log in logs],
-            "faults": faults,
-            "copies": self._seen.copies,
-            "writes": self._seen.saves or self._seen.uploads,
-            "steps": steps,
+            **measured,
         }
 
     def _start(self, host: RaceHost) -> None:
@@ -341,7 +349,7 @@ def run_race(entry: Entry, home: Path, storage_port: int, stop: threading.Event,
         try:
             result = Race(entry, hosts, control, observer, stop).run(tell)
         except (SystemFailed, OSError, ValueError, psutil.Error) as error:
-            result = {"error": str(error), "steps": observer.steps}
+            result = {"error": str(error), **observer.as_record()}
     return {"seconds": observer.now(), "cpu_busy": meter.busy()} | result
 
 

@@ -2,9 +2,11 @@
 
 import json
 import math
+import re
 from pathlib import Path
 from statistics import fmean
 
+import click
 import pytest
 from click.testing import CliRunner
 
@@ -174,6 +176,29 @@ def test_the_table_has_each_pause_and_the_ratio(tmp_path: Path) -> None:
     assert "computed" not in result.output
 
 
+def test_the_summary_keeps_measured_and_computed_figures_apart(tmp_path: Path) -> None:
+    def with_all_faults(system: str, pause: float, kinds: tuple[str, ...]) -> dict[str, object]:
+        """Each start has 20 steps, of which one has a stall, and repeats 5."""
+        steps = [
+            RaceStep(start, 15 * start + index, start * (20.5 + pause) + index + 0.5 * (index >= 12), index == 12)
+            for start in range(len(kinds) + 1)
+            for index in range(20)
+        ]
+        ends = [step.ended for step in steps[19::20]]
+        faults = [
+            {"kind": kind, "at": at, "source": STORAGE, "cpu_busy": 0.5} for kind, at in zip(kinds, ends, strict=False)
+        ]
+        return race(system, pause, steps=steps, faults=faults, writes=[Span(0, 40)], copies=[Span(0, 10)])
+
+    path = result_file(tmp_path, with_all_faults("seamark", 35, FAULTS), with_all_faults("dcp", 75, FAULTS[:3]))
+    output = CliRunner().invoke(whole_run.main, ["--redraw", str(path)]).output
+    assert "| both hosts preempted | Seamark | storage | 35 s |  |  |  |" in output
+    assert "| the stall of a copy | 0.50 s | 0.50 s |" in output
+    assert "| A lost host, measured | 40 s / 80 s (0.50) |" in output
+    # The peer: 0.5 s of 85, and 75 s, the write and half an interval for each failure.
+    assert re.search(r"\| Spot machines, a failure every 2 hours, computed \| [\d.]+ % / 2\.8 % ", output)
+
+
 @pytest.mark.parametrize("wrong", [{"bits": ["a", "x"]}, {"logs": ["c", "x"]}, {"error": "it has crashed"}])
 def test_a_wrong_race_fails_the_benchmark_and_is_run_again(tmp_path: Path, wrong: dict[str, object]) -> None:
     path = result_file(tmp_path, race("seamark", 10, **wrong), race("dcp", 75))
@@ -185,5 +210,5 @@ def test_a_wrong_race_fails_the_benchmark_and_is_run_again(tmp_path: Path, wrong
 
 
 def test_races_with_other_options_are_not_continued(tmp_path: Path) -> None:
-    with pytest.raises(whole_run.click.UsageError, match="other options"):
+    with pytest.raises(click.UsageError, match="other options"):
         whole_run.earlier_races(result_file(tmp_path), plan(seed=1))
