@@ -124,7 +124,7 @@ class Exits:
         return OOM_LOOK_INTERVAL
 
     def _all_live(self) -> bool:
-        workers = [worker for running in self._jobs.values() for worker in running.workers.values()]
+        workers = [worker for _, running in self._jobs.items() for worker in running.workers.values()]
         pids = [worker.handle.process.pid for worker in workers]
         pids += [rank.listed.pid for worker in workers for rank in worker.launched.living()]
         return not any(worker.launched.failure for worker in workers) and not any(map(is_dying, pids))
