@@ -17,7 +17,7 @@ from seamark._storage.catalog import steps_in, trainings_in
 from support.buckets import free_ports
 from support.checkout import PROGRAMS
 from support.job_specs import NO_HOST_WAIT
-from support.standalone import SEAMARK, descendants_of, wait_for
+from support.standalone import SEAMARK, descendants_of, reference_environment, wait_for
 from support.suite import free_ports as consecutive_ports
 
 SCRIPT = PROGRAMS / "unchanged/spot_training.py"
@@ -29,19 +29,22 @@ AS_MACHINE = (
 HOSTS = (0, 1)
 
 
-def run_under_torchrun(place, *script):
+def run_under_torchrun(place, *script, hosts=2, ranks=1):
     """Returns the terminal of the first host. The files of a host are in ``place/NUMBER/work``."""
-    command = [sys.executable, "-m", "torch.distributed.run", "--nnodes=2", "--master-addr=127.0.0.1"]
-    command += [f"--master-port={free_ports(1)[0]}", f"--log-dir={place}/logs"]
+    command = [sys.executable, "-m", "torch.distributed.run", f"--nnodes={hosts}", f"--nproc-per-node={ranks}"]
+    command += ["--master-addr=127.0.0.1", f"--master-port={free_ports(1)[0]}", f"--log-dir={place}/logs"]
+    env = reference_environment()
     with contextlib.ExitStack() as stack:
         jobs = []
-        for host in HOSTS:
+        for host in range(hosts):
             (work := place / f"{host}/work").mkdir(parents=True)
             log = stack.enter_context((work.parent / "terminal").open("w"))
-            job = subprocess.Popen([*command, f"--node-rank={host}", *script], cwd=work, stdout=log, stderr=log)
+            job = subprocess.Popen(
+                [*command, f"--node-rank={host}", *script], cwd=work, env=env, stdout=log, stderr=log
+            )
             jobs.append(stack.enter_context(job))
             stack.callback(job.terminate)
-        assert [job.wait(3600) for job in jobs] == [0, 0], (place / "0/terminal").read_text()
+        assert [job.wait(3600) for job in jobs] == [0] * hosts, (place / "0/terminal").read_text()
     return (place / "0/terminal").read_text()
 
 
