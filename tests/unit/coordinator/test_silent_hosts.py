@@ -218,6 +218,9 @@ def test_a_host_that_returns_without_its_ranks_is_not_back() -> None:
     assert hosts.job.waits.shown is not None
     hosts.send(NodeLeft("job", "n1"), b"new")
     assert (hosts.job.state, hosts.causes(), hosts.job.process_restarts) == ("RESTARTING", ["node n1 has rebooted"], 0)
+    # The ranks may start again before the next tick. A command would take the end of that wait for the host's return.
+    hosts.send(WorkersStopped(hosts.job.ranks.request, "job", 0), b"n0")
+    assert hosts.job.waits.shown is None
 
 
 def test_a_preemption_notice_ends_the_wait() -> None:

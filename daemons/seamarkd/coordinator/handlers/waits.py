@@ -77,14 +77,12 @@ class Waits:
 
     def changed(self, now: float, job: Job) -> list[Effect]:
         """Ends the job's wait for silent nodes at once, if a message has stopped the job or shown its wrapper."""
-        return [] if waits_for_hosts(job) else self._silent_hosts.review(now, job)
+        return [] if waits_for_hosts(job) else self._review(now, job)
 
     def tick(self, now: float, job: Job) -> list[Effect]:
         """Updates what the job waits for, and restarts it if that wait has expired."""
         before = job.waits.shown
-        effects = self._silent_hosts.review(now, job)
-        if job.state != "RUNNING" and not job.waits.silent_since:
-            job.waits.forget_reports()
+        effects = self._review(now, job)
         if not job.waits.has_reports:
             return [*effects, *(self._cluster.notify_followers(job) if before else [])]
         has_ended = job.ranks.finished | job.ranks.failed | job.ranks.discarded
@@ -95,6 +93,13 @@ class Waits:
         if found.wait.kind == SILENT_HOST:
             return [*effects, *self._silent_hosts.give_up(now, job)]
         return [*effects, *self._restart(now, job, found, slots[0].member)]
+
+    def _review(self, now: float, job: Job) -> list[Effect]:
+        """Updates the silent nodes. Without any, a job that does not run waits for nothing."""
+        effects = self._silent_hosts.review(now, job)
+        if job.state != "RUNNING" and not job.waits.silent_since:
+            job.waits.forget_reports()
+        return effects
 
     def _restart(self, now: float, job: Job, found: Judgement, member: str) -> list[Effect]:
         """Restarts a job that hangs. The incident names ``member`` until the ranks' stacks show the culprit."""
