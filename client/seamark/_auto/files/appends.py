@@ -1,7 +1,8 @@
 """Records the ranges that the run appends to its logs.
 
 The processes of a host share a table in the job's memory, which has a slot for each `AppendedRange`. From the first
-training on, that table is also a file ``appends-ID`` beside the run's record. A reader joins all such files.
+training on, that table is also a file ``appends-ID`` beside the run's record. If that is in object storage, the file
+is on the host's disk instead, where it lasts as long as the logs. A reader joins all such files.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ import fcntl
 import functools
 import math
 import os
+import shutil
 import struct
 import threading
 import time
@@ -20,11 +22,13 @@ from pathlib import Path
 
 from seamark._auto.files.ranges import HEAD_BYTES, AppendedRange, ByteSpan
 from seamark._auto.record.events import RunRecord
-from seamark._auto.record.names import checksum
+from seamark._auto.record.names import DIRECTORY, checksum
 from seamark._migrations.tails import Tail, stored_tails, tail_in
 from seamark._worker.host.host_memory import HostMemory
 
 PREFIX, LOCK = "appends-", "appends.lock"
+ON_HOST = f"{DIRECTORY}.appends-"
+"""Begins the name of the folder for the tables of a run in object storage."""
 SLOT = struct.Struct(f"<IIdddIIIqqqIqI{HEAD_BYTES}s")
 COUNT = struct.Struct("<Q")
 """The number of slots that were ever taken, which comes before them in memory."""
@@ -52,6 +56,7 @@ class Appends:
         self._clock = 0.0
         self._disk: int | None = None
         self._has_tried_disk = False
+        self._host_folder: Path | None = None
         self._lock = threading.RLock()
         self._is_locked = False
         self._pid = os.getpid()
@@ -179,9 +184,9 @@ class Appends:
         tables = [self._in_memory()]
         for place in self._record.local_places:
             tables += (_packed(_of_tail(tail), tail.at) for tail in stored_tails(place))
-            for path in Path(place).glob(f"{PREFIX}*"):
-                with contextlib.suppress(OSError):
-                    tables.append(path.read_bytes())
+        for path in self._table_files():
+            with contextlib.suppress(OSError):
+                tables.append(path.read_bytes())
         slots = defaultdict[int, list[bytes]](list)
         for table in tables:
             # A power loss may have cut the last slot off.
@@ -190,8 +195,14 @@ class Appends:
                 slots[int.from_bytes(slot[:4], "little")].append(slot)
         return slots
 
+    def _table_files(self) -> list[Path]:
+        if folder := self._folder_on_host():
+            # A run that was deleted from its bucket has left its tables here.
+            return [path for path in folder.glob(f"{PREFIX}*") if self._record.has_read(path.name.removeprefix(PREFIX))]
+        return [path for place in self._record.local_places for path in Path(place).glob(f"{PREFIX}*")]
+
     def export(self) -> list[str]:
-        """Returns this host's newest ranges for `adopt`. With a bucket, they would otherwise end with the job."""
+        """Returns this host's newest ranges for `adopt`. With a bucket, they would otherwise end with its disk."""
         ranges = _newest(_unpacked(self._in_memory(last=MOST_EXPORTED)))
         return [_packed(each._replace(boot=0), each.noted_at).hex() for each in ranges]
 
@@ -204,16 +215,35 @@ class Appends:
 
     # --- the tables ----------------------------------------------------------------------------------------
 
-    def attach_disk(self) -> None:
+    def begin_training(self) -> None:
+        """Lets the table have a file on the host's disk. Other processes get none there, as they never `finish`."""
+        self._host_folder = self._folder_on_host()
+        self._has_tried_disk = self._disk is not None
+        self._attach_disk()
+
+    def finish(self) -> None:
+        """Removes the tables from the host's disk, because the run has finished."""
+        self._has_tried_disk = True
+        if folder := self._folder_on_host():
+            shutil.rmtree(folder, ignore_errors=True)
+
+    def _folder_on_host(self) -> Path | None:
+        """Returns the folder for the tables if the run is in object storage."""
+        if not self._record.places or self._record.local_places:
+            return None
+        return self._record.host_folder(f"{ON_HOST}{checksum(self._record.places[0]):08x}")
+
+    def _attach_disk(self) -> None:
         """Begins the table's file, once the run has a directory and a range."""
         if self._has_tried_disk or not self._record.places or not self._count():
             return
         self._has_tried_disk = True
         # A fork must not connect to a bucket.
-        if not os.path.isdir(self._record.places[0]):
+        if not self._host_folder and not os.path.isdir(self._record.places[0]):
             return
-        for place in self._record.local_places:
+        for place in [self._host_folder] if self._host_folder else self._record.local_places:
             with contextlib.suppress(OSError):
+                Path(place).mkdir(exist_ok=True)
                 self._disk = os.open(f"{place}/{PREFIX}{self._record.host}", os.O_RDWR | os.O_CREAT, 0o666)
                 # Another rank may change its own slots meanwhile.
                 for slot, each in enumerate(_unpacked(self._in_memory())):
@@ -252,7 +282,7 @@ class Appends:
 
     def _store(self, slot: int, data: bytes) -> None:
         self._known = None
-        self.attach_disk()
+        self._attach_disk()
         descriptor, start = self._memory
         os.pwrite(descriptor, data, start + COUNT.size + slot * SLOT.size)
         if self._disk is not None:

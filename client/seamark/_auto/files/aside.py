@@ -13,7 +13,6 @@ import glob
 import io
 import os
 import shutil
-import tempfile
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import pairwise
@@ -218,11 +217,7 @@ class Aside:
     def _directories(self) -> list[Path]:
         # A run in a bucket, or one that has not reached its training, has no directory on this host.
         local = f"{LOCAL}-{checksum(os.environ.get(LOOPS_DIRECTORY)):08x}"
-        working = self._record.absolute(".")
-        if not os.access(working, os.W_OK):
-            working = tempfile.gettempdir()
-            local += f"-{os.geteuid()}"
-        return [*(Path(place, IN_RUN) for place in self._record.local_places), Path(working, local)]
+        return [*(Path(place, IN_RUN) for place in self._record.local_places), self._record.host_folder(local)]
 
     def _new_piece(self, path: str, *, start: int = 0, is_waiting: bool = False, rank: int | None = None) -> Piece:
         directory = self._directories()[0]

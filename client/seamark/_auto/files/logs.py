@@ -189,6 +189,7 @@ class Logs:
         self.flush()
         self._accept_first_lines()
         self.copies.finish()
+        self.appends.finish()
 
     def add_event_file(self, path: str, writer: Any) -> None:
         """Starts tracking a new TensorBoard event file, which no other process writes to."""
@@ -205,7 +206,7 @@ class Logs:
             self.note_write(path)
         with contextlib.suppress(OSError):
             self.appends.follow_rank()
-            self.appends.attach_disk()
+            self.appends.begin_training()
 
     def sizes(self) -> dict[str, int]:
         """Flushes the logs, and returns their sizes by path for ``Metadata.logs``."""

@@ -10,6 +10,7 @@ import contextlib
 import json
 import os
 import secrets
+import tempfile
 import threading
 import time
 from collections.abc import Iterator, Mapping
@@ -224,6 +225,17 @@ class RunRecord:
     def local_places(self) -> list[str]:
         """A list with the record's primary directory, or an empty list in object storage, whose files are immutable."""
         return [place for place in self.places[:1] if not self._uploader(place)]
+
+    def host_folder(self, name: str) -> Path:
+        """Returns a folder on this host's disk, for files that object storage can't take. It may not exist yet."""
+        working = self.absolute(".")
+        if os.access(working, os.W_OK):
+            return Path(working, name)
+        return Path(tempfile.gettempdir(), f"{name}-{os.geteuid()}")
+
+    def has_read(self, host: str) -> bool:
+        """Whether `read` has found events of this combination of host and job."""
+        return f"record-{host}.jsonl" in self._read_up_to
 
     def add(self, event: Event, *, uploads: bool = True) -> None:
         """Appends an event. Any thread may call it."""

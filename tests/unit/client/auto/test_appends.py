@@ -2,6 +2,7 @@
 
 import os
 import random
+import shutil
 import time
 
 import pytest
@@ -10,9 +11,11 @@ from seamark._auto.files import appends
 from seamark._auto.files.appends import Appends
 from seamark._auto.files.outputs import Outputs
 from seamark._auto.phases import RunPhase, ScriptPosition
+from seamark._auto.record import events
 from seamark._auto.record.events import UPDATED, Note, RunRecord
 from seamark._auto.record.names import checksum
 from seamark._migrations import tails
+from seamark._objects.mount import Mount
 from seamark._state.known_losses import forget_losses, known_losses
 from seamark._worker.host.host_memory import HostMemory
 
@@ -43,6 +46,7 @@ class Rank:
         self.position.phase = RunPhase.TRAINING
         self.position.stage = 1
         self.record.add(Note(UPDATED))
+        self.outputs.logs.note_writes()
 
     def snapshot(self):
         return self.outputs.logs.sizes(), self.outputs.logs.ends(), time.time()
@@ -222,6 +226,43 @@ def test_a_single_writer_needs_few_slots_and_several_reuse_theirs(job, monkeypat
     for offset in range(0, 500, 2):
         table.before_write(rank.path, offset, b"x")
     assert [each.start for each in table.of(rank.path)] == list(range(300, 500, 2))
+
+
+@pytest.fixture
+def killed_with_bucket(job, tmp_path, monkeypatch):
+    """A job whose run is in object storage has written three lines, and has stored no list of outputs."""
+    monkeypatch.setattr(events, "store_at", Mount)
+    (rank,) = job()
+    rank.train()
+    for line in ("step 0", "step 1", "step 2"):
+        rank.write(line)
+    rank.record.wait_for_uploads()
+
+
+@pytest.mark.usefixtures("killed_with_bucket")
+def test_a_replay_on_the_same_disk_has_each_line_once_although_the_run_is_in_a_bucket(job, tmp_path):
+    add(tmp_path, "step 50")
+    (rank,) = job()
+    rank.resume(None)
+    for step in range(4):
+        rank.write(f"step {step}")
+    rank.outputs.finish(is_last_rank=True)
+    rank.record.wait_for_uploads()
+    assert lines(tmp_path) == ["step 50", "step 0", "step 1", "step 2", "step 3"]
+    assert sorted(os.listdir(tmp_path)) == ["log.txt", "run"]
+
+
+@pytest.mark.usefixtures("killed_with_bucket")
+def test_the_lines_of_a_run_that_was_deleted_from_its_bucket_are_not_the_next_runs(job, tmp_path):
+    shutil.rmtree(tmp_path / "run")
+    (tmp_path / "run").mkdir()
+    for _ in range(2):
+        (rank,) = job()
+        rank.resume(None)
+        rank.write("step 0")
+        rank.write("step 1")
+        rank.record.wait_for_uploads()
+    assert lines(tmp_path) == ["step 0", "step 1", "step 2", "step 0", "step 1"]
 
 
 @pytest.fixture
