@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from seamark._base.environment import SEPARATE_STDERR
+from seamark._base.environment import JOB_FILES, SEPARATE_STDERR
 from seamark._base.job_settings import MIRROR_INTERFACE
 from seamark._protocol.messages import JobSpec, KeepWarm, Message, PrepareJob, Roster
 
@@ -27,4 +27,4 @@ def _must_agree(name: str) -> bool:
 
     This applies to Seamark's settings, because the ranks take snapshots and save collectively.
     """
-    return name.startswith("SEAMARK_") and name not in (MIRROR_INTERFACE.name, SEPARATE_STDERR)
+    return name.startswith("SEAMARK_") and name not in (MIRROR_INTERFACE.name, SEPARATE_STDERR, JOB_FILES)
