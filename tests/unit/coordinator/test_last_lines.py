@@ -130,6 +130,20 @@ def test_a_save_counts_when_the_job_is_back_in_the_queue() -> None:
     assert (bench.job.state, bench.job.saves.disks["/d"].step) == ("PENDING", 20)
 
 
+def test_a_last_save_that_a_restart_has_cut_off_is_not_shown() -> None:
+    bench = Bench()
+    bench.run(wrapped=False)
+    tell(bench, [*begins(), LAST])
+    assert status(bench.job, 0.0).saving is not None
+    bench.now += 60.0
+    bench.hello()
+    bench.exit(0, 1)
+    bench.all_stopped()
+    bench.run(wrapped=False)
+    assert (bench.job.state, bench.job.generation) == ("RUNNING", 1)
+    assert status(bench.job, 0.0).saving is None
+
+
 def test_the_last_save_is_shown_until_it_is_complete() -> None:
     bench = stopping([*begins(), LAST])
     assert progress_line(status(bench.job, 0.0), "").plain.endswith("is saving step 20 to /d; Ctrl-C skips the wait")

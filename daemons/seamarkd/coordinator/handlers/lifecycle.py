@@ -74,6 +74,7 @@ from seamarkd.coordinator.model.nodes.node_states import begins_fault
 from seamarkd.coordinator.model.nodes.placement import fill, place, waits_for
 from seamarkd.coordinator.model.nodes.queue import free_in_turn, in_order, waits_for_other_jobs
 from seamarkd.coordinator.model.nodes.spares import warm_first
+from seamarkd.coordinator.model.training.saves import cut_off_last_saves
 from seamarkd.runtime.unexpected import concerning
 
 log = logging.getLogger(__name__)
@@ -254,6 +255,7 @@ class Lifecycle:
             members.clear()
         job.outages.errors.clear()
         job.protection.interrupted()
+        cut_off_last_saves(job.saves.trainings)
         job.script.was_wrapped = job.script.was_wrapped or job.script.wrapped
         job.ranks.completed = job.script.wrapped = job.restart.hangs = False
         job.restart.generation_started_at = now

@@ -95,6 +95,12 @@ def take_training(trainings: Trainings, report: TrainingReport) -> None:
         del trainings[next(iter(trainings))]
 
 
+def cut_off_last_saves(trainings: Trainings) -> None:
+    """Records that the job starts new workers, which ends the emergency checkpoints in progress."""
+    for name, training in trainings.items():
+        trainings[name] = replace(training, is_open=False)
+
+
 def take_steps(trainings: Trainings, report: JobProgress) -> None:
     """Updates the current run's step counts from an agent's progress report."""
     if trainings:
