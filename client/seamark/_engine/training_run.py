@@ -19,7 +19,7 @@ from seamark._base.job_settings import (
     SAVE_TIMEOUT,
 )
 from seamark._engine.fall_back.descent import Descent, ScriptSide
-from seamark._engine.final_state import write_apart
+from seamark._engine.final_state import begin_final_write, wait_for_final_writes
 from seamark._engine.resumable_run import KEPT, Found, ResumableRun, has_got_sigterm
 from seamark._engine.resumable_run import explained as explained
 from seamark._engine.resume_check.earlier_state import step_before_edit
@@ -33,6 +33,7 @@ from seamark._storage.disk.formats import Format, choose_format
 from seamark._storage.interface import OutputSender
 from seamark._storage.last_save_outputs import order_outputs
 from seamark._storage.memory.budget import Concession
+from seamark._storage.memory.index import SnapshotView
 from seamark._storage.memory.retention import Vote
 from seamark._torch.background import EXIT_PATIENCE, Background
 from seamark._torch.group import of_rank, on_all_ranks, own_rank, world_size
@@ -78,6 +79,11 @@ class TrainingRun(ResumableRun):
         """This attempt's place on the ladder. It is available as long as `snapshots`."""
         assert self._descent is not None
         return self._descent
+
+    def open(self, directory: str, entry: str) -> None:
+        """As in the base class. A restart never repeats the end of an earlier run, so its final write ends first."""
+        wait_for_final_writes()
+        super().open(directory, entry)
 
     def _choose_state(self, newest: Found | None, state: LoopState, loaded_step: int) -> Found | None:
         if newest and (earlier := self._go_back_for_edit(newest, state, loaded_step)):
@@ -236,14 +242,26 @@ class TrainingRun(ResumableRun):
         with self.call.saving():
             return write_postponed() if self._postpone_snapshot() else ""
 
+    def begin_saving_newest_snapshot(self) -> None:
+        """Like `save_newest_snapshot`, but in the background. No further snapshot may be taken."""
+        if self.snapshots.voting:
+            self.snapshots.voting.result()
+        if (newest := self._newest_for_disk()) and self._disk:
+            self._disk.begin_writes(self._disk.prepare_snapshot(*newest, None))
+
     def _postpone_snapshot(self) -> bool:
+        if (newest := self._newest_for_disk()) and self._disk:
+            self._disk.postpone(*newest)
+        return newest is not None
+
+    def _newest_for_disk(self) -> tuple[int, SnapshotView] | None:
+        """Returns the latest snapshot and its step, if all ranks have it, and then cancels the write under way."""
         newest = self._memory.kept.confirmed
         snapshot = self._memory.view(newest.step) if newest else None
         if on_all_ranks(snapshot is not None) and newest and snapshot and self._disk:
             self._disk.cancel()
-            self._disk.postpone(newest.step, snapshot)
-            return True
-        return False
+            return newest.step, snapshot
+        return None
 
     def finish(self, state: TrackedState, *, saves: bool) -> None:
         """Ends the outermost loop: stops if any rank received SIGTERM, and otherwise checkpoints if ``saves`` is set.
@@ -347,11 +365,13 @@ class TrainingRun(ResumableRun):
         else:
             self.stop(state)
 
-    def write_apart(self, location: str, step: int, state: Callable[[], PackedState]) -> str:
-        """Checkpoints a loop that has ended, in a directory from which this run never resumes. Returns any error."""
+    def begin_final_write(
+        self, location: str, step: int, state: Callable[[], PackedState], *, may_overlap: bool
+    ) -> str:
+        """Calls ``final_state.begin_final_write`` for a loop that has ended."""
         if self.snapshots.voting:
             self.snapshots.voting.result()
-        return write_apart(location, self.training.job, self.call, self.shards, step, state())
+        return begin_final_write(location, self, step, state(), may_overlap=may_overlap)
 
     def _take_snapshot(self, state: TrackedState) -> None:
         note_debugger_quit(False)

@@ -134,12 +134,17 @@ def unprepared(owner: object) -> object:
     return getattr(owner, inside) if inside else owner
 
 
-def copied(state: Any) -> Any:
-    """A copy of a packed state in the host's memory."""
+def copied(state: Any, memo: dict[object, torch.Tensor] | None = None) -> Any:
+    """A copy of a packed state in the host's memory. With an empty ``memo``, tied tensors stay tied."""
+    if isinstance(state, torch.Tensor) and memo is not None and state.layout is torch.strided:
+        place = state.device, state.data_ptr(), state.dtype, state.shape, state.stride()
+        if place not in memo:
+            memo[place] = copied(state)
+        return memo[place]
     if isinstance(state, torch.Tensor):
         return state.detach().to("cpu", copy=True)
     if isinstance(state, dict):
-        return {key: copied(value) for key, value in state.items()}
+        return {key: copied(value, memo) for key, value in state.items()}
     if isinstance(state, list | tuple):
-        return type(state)(copied(value) for value in state)
+        return type(state)(copied(value, memo) for value in state)
     return state

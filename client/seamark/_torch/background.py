@@ -51,7 +51,7 @@ class Background[T]:
         weakref.finalize(self, self._tasks.put, None)
 
     def start(self, function: Callable[[], T]) -> None:
-        """Runs ``function`` in the thread. The previous function must have returned."""
+        """Runs ``function`` in the thread, after any earlier one. The other methods refer to the latest function."""
         self._done, self._outcome = threading.Lock(), []
         self._done.acquire()
         _running.add(self._done)

@@ -3,6 +3,8 @@
 A snapshot is from the start of a step, and a restart repeats the end of the loop from there. So the final state goes to
 a directory of its own. Another run can continue from it if the loop has used all its items. After a ``break``, the
 position is not known, and the latest snapshot stays too.
+
+Both are written while the code after the loop runs. A restart needs neither, and writes them again.
 """
 
 from __future__ import annotations
@@ -26,7 +28,7 @@ DROPS_ITERATOR = ("POP_TOP", "POP_ITER", "END_FOR")
 
 
 def save_final_state(run: TrainingRun, cursor: Cursor, *, has_updated: bool) -> None:
-    """Writes the final checkpoint if all ranks have left the outermost loop at this step, and none by an exception.
+    """Starts the final checkpoint if all ranks have left the outermost loop at this step, and none by an exception.
 
     Args:
         has_updated: whether the step in progress has made its update.
@@ -44,9 +46,14 @@ def save_final_state(run: TrainingRun, cursor: Cursor, *, has_updated: bool) -> 
             return
         if not level.is_exhausted:
             script.note_dead_end(step)
-            run.save_newest_snapshot()
+            run.begin_saving_newest_snapshot()
+            # Unlike a periodic checkpoint, this one is needed when the run has finished.
+            script.cancel_at_exit(lambda: None)
         place = script.ending.final_directory(script.directory, script.trainings[-1].number)
-        error = run.write_apart(place, step, cursor.packed_after_loop)
+        # A rank that has started the others may take them with it when it exits.
+        may_overlap = world_size() == 1 or not script.may_start_ranks
+        error = run.begin_final_write(place, step, cursor.packed_after_loop, may_overlap=may_overlap)
+        script.ending.hold_sudden_exit()
     except (RuntimeError, OSError) as problem:
         # A rank has died, which the script's next collective shows too.
         error = text_of(problem)

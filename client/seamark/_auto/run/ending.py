@@ -13,6 +13,7 @@ from seamark._auto.record.events import Note, RunRecord, only
 from seamark._auto.sync.of_run import Travel
 from seamark._auto.sync.unclosed import complete_open_files
 from seamark._base.exceptions import ABORT_EXIT_CODE
+from seamark._base.patching import before_call
 from seamark._checkpoint_files.saving import writing
 from seamark._objects.locations import store_at
 from seamark._objects.store import abort_after
@@ -35,6 +36,7 @@ class Ending:
         self.is_kept = is_kept
         self.step = 0
         self._error = ""
+        self._holds_exit = False
         self.final_directories: list[str] = []
 
     def final_directory(self, run: str, number: int) -> str:
@@ -53,6 +55,18 @@ class Ending:
         from seamark._engine.final_state import write_postponed
 
         self.note_final_state(self.step, write_postponed())
+
+    def wait_for_writes(self) -> None:
+        """Waits until this rank's parts of the final states of custom loops are durable."""
+        from seamark._engine.final_state import wait_for_final_writes
+
+        self.note_final_state(self.step, wait_for_final_writes())
+
+    def hold_sudden_exit(self) -> None:
+        """Makes ``os._exit(0)``, which skips the end of the run, wait for the final checkpoints that have begun."""
+        if not self._holds_exit:
+            self._holds_exit = True
+            before_call(os, "_exit", lambda status: status or self.wait_for_writes())
 
     def store_own_part(self, run: str, record: RunRecord, travel: Travel | None) -> None:
         """Stores this rank's final state, and the outputs of its host if it is the last rank there."""

@@ -105,6 +105,7 @@ class ScriptRun:
         inherited: maps the parent's folders and logs to this run's, once their files are copied.
         edits: compares the script and its configuration with those of earlier starts.
         inputs: the data files that this process has read.
+        may_start_ranks: whether other ranks may be children of this process.
         on_first_training: is called when the first training loop has made `directory` final.
         began_at: when the script has started, or the command that has launched it.
     """
@@ -135,7 +136,7 @@ class ScriptRun:
         self.inherited: dict[str, str] = {}
         self._from_parent: list[Event] | None = None
         """The events from the parent's record, until this run's record has them."""
-        self._keeps_state = self._has_running_trainer = self._may_start_ranks = False
+        self._keeps_state = self._has_running_trainer = self.may_start_ranks = False
         self._cancel_save: Callable[[], None] = lambda: None
         """Cancels a background write, which would recreate the removed directory."""
         self._argv: Sequence[str] = ()
@@ -169,7 +170,7 @@ class ScriptRun:
         self._argv = list(command)
         self._set = -1
         # A script that starts its own ranks has no rank yet, or is the only worker.
-        self._may_start_ranks = (
+        self.may_start_ranks = (
             os.environ.get("WORLD_SIZE", "1") == "1" and "--multiprocessing-fork" not in sys.orig_argv
         )
         self.command = names.pattern_of(" ".join(command[1:]))
@@ -401,7 +402,7 @@ class ScriptRun:
         """Makes this process the run's owner. Call it in a forked child that takes over the script's role."""
         self.pid = os.getpid()
         self.outputs.links = {}
-        self._may_start_ranks = False
+        self.may_start_ranks = False
 
     def add_source(self, path: str, content: bytes) -> None:
         """Notes a source or configuration file for the fingerprint."""
@@ -634,9 +635,16 @@ class ScriptRun:
     def end_script(self) -> None:
         """Writes the final state of a run that stays. Call it before Python exits, when no thread can be started."""
         if self.has_finished and self.trainings and self.ending.is_kept:
-            if self.travel:
-                self.travel.has_ended = True
+            self._end_writes()
             self.ending.write_final_state()
+
+    def _end_writes(self) -> None:
+        """Cancels a periodic checkpoint, and waits for the final ones. Then only the main thread sends outputs."""
+        if self.trainings:
+            self._cancel_save()
+            self.ending.wait_for_writes()
+        if self.travel:
+            self.travel.has_ended = True
 
     def finish(self) -> None:
         """Completes a run whose script has ended without an error. Its state stays until the job has succeeded."""
@@ -644,15 +652,13 @@ class ScriptRun:
             return
         self._keeps_state = True
         self.watches_files = False
-        if self.travel:
-            self.travel.has_ended = True
+        self._end_writes()
         finishing = self._finishing()
         links = finishing.name_links(self._argv)
         if self.trainings:
             self.outputs.provisional.end()
             self.outputs.finish(is_last_rank=False)
-            self._cancel_save()
-            finishing.end_rank(self.trainings, links, may_start_ranks=self._may_start_ranks)
+            finishing.end_rank(self.trainings, links, may_start_ranks=self.may_start_ranks)
             return
         self.remove_links(links)
         if self.is_left_to_script and not launched.own_rank():
@@ -662,7 +668,7 @@ class ScriptRun:
     def follow_spawned(self) -> bool:
         """Finds the directory of the ranks that this script has started. Returns whether they have reached its end."""
         own = [each for each in self.record.read(only_host=True) if each.program == self.record.program]
-        if not self._may_start_ranks or not finished.has_ended(own):
+        if not self.may_start_ranks or not finished.has_ended(own):
             return False
         if not self.record.places:
             self._find_directory(self.directory, discards=False)

@@ -215,21 +215,7 @@ class DiskStorage(Storage):
         Raises an InvalidStateError if NCCL has failed on any rank, since that rank may have sent corrupt values.
         """
         self._writer.result()
-        # This waits for the GPU, so an abort that has changed these tensors is known afterwards.
-        contents = (packed := packing.Packed(state)).contents()
-        if any(gather(nccl.has_failed())):
-            raise fence.InvalidStateError(
-                f"step {step} is not saved: an NCCL collective has failed or timed out, which leaves wrong values in "
-                "tensors. A restart continues from an earlier state"
-            )
-
-        def share(attempt: str) -> shares.RankShare:
-            version = Version(step, attempt, len(self._shards))
-            return shares.share_of_state(packed, contents, version, self._shards)
-
-        fingerprints = fingerprints_of(packed.entries(contents, []))
-        source = _Source(step, fingerprints, lambda names: {name: state[name] for name in names}, fence.current, share)
-        write = self._prepare(source, None)
+        write = self._prepare(self._source_of(step, state), None)
         hurries = self.outputs is not None and any(gather(has_sigterm()))
         self._files_error = self._send_outputs_together(step, head_start(), hurries=hurries)
         is_cut_short = self._files_error == OUT_OF_TIME
@@ -251,6 +237,23 @@ class DiskStorage(Storage):
         self._notes.on_disk(step)
         self._note_unsent(step)
         return without_files(self._files_error)
+
+    def _source_of(self, step: int, state: PackedState) -> _Source:
+        """Checksums a state that is in the script's objects. Collective."""
+        # This waits for the GPU, so an abort that has changed these tensors is known afterwards.
+        contents = (packed := packing.Packed(state)).contents()
+        if any(gather(nccl.has_failed())):
+            raise fence.InvalidStateError(
+                f"step {step} is not saved: an NCCL collective has failed or timed out, which leaves wrong values in "
+                "tensors. A restart continues from an earlier state"
+            )
+
+        def share(attempt: str) -> shares.RankShare:
+            version = Version(step, attempt, len(self._shards))
+            return shares.share_of_state(packed, contents, version, self._shards)
+
+        fingerprints = fingerprints_of(packed.entries(contents, []))
+        return _Source(step, fingerprints, lambda names: {name: state[name] for name in names}, fence.current, share)
 
     def _tidy_after(self, step: int) -> None:
         """Removes the checkpoints that the complete one of ``step`` replaces."""
