@@ -6,4 +6,5 @@ bucket or on a mount. ``snapshot_files`` is the format of the shares, ``snapshot
 and ``rollback`` implements ``--resume-step``. If a disk is nearly full, ``room`` decides which checkpoints to remove,
 and ``giving_way`` removes them. ``anchor_storage`` keeps the anchor in a subfolder, and ``last_with_files`` the last
 checkpoint that has the script's files. ``summaries`` reads a part's origin and loss without torch.
+``final_storage`` writes the final checkpoint of a custom loop in the background.
 """
