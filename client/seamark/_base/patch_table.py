@@ -20,6 +20,7 @@ class When(StrEnum):
     RESUME = "`--auto-resume`, when resuming"
     CHILD = "`--auto-resume`, in child processes"
     LARGE_ARRAY = "`--auto-resume`, with an `np.memmap` that snapshots lack"
+    KEPT_RUN = "`--auto-resume`, after a custom loop of a run that stays"
     COMPILE_CACHE = "`--keep-compile-cache`"
     SNAPSHOTS = "`--auto-resume` and `track`"
     LOADER = "`--auto-resume` and `track`, in loader workers"
@@ -84,6 +85,8 @@ PERMANENT = (
           "Record the run's files, and keep repeated setup code from deleting or overwriting its outputs."),
     Patch("os.system subprocess.{run,call}", "_auto/hooks/programs.py", When.AUTO,
           "Record the lines that a program appends to a log."),
+    Patch("os._exit", "_auto/run/ending.py", When.KEPT_RUN,
+          "Wait for the final checkpoint."),
     Patch("multiprocessing.spawn.get_preparation_data io.open", "_auto/hooks/workers.py", When.AUTO,
           "Record the lines that a spawned worker appends to a log."),
     Patch("os.{stat,lstat,listdir,scandir}", "_auto/hooks/file_hooks.py", When.RESUME,
