@@ -17,6 +17,8 @@ import xxhash
 from seamark._objects.store import ObjectStore, StoreError
 
 CHUNK_BYTES, IN_FLIGHT = 8 << 20, 6
+FIRST_IN_FLIGHT = 2
+"""The uploads that run until the first chunk is stored. More would time out on a slow link of unknown speed."""
 HEADER = "header"
 MADV_WIPEONFORK, MAP_NORESERVE = 18, 0x4000
 
@@ -67,7 +69,7 @@ def upload(store: ObjectStore, folder: str, header: bytes, pieces: Iterable[Piec
     for number, chunk in enumerate(_chunks_of(pieces)):
         if store.is_cancelled():
             raise StoreError(f"the upload to {store.location} is not needed any more")
-        if len(waiting) >= IN_FLIGHT:
+        if len(waiting) >= (IN_FLIGHT if number > FIRST_IN_FLIGHT else FIRST_IN_FLIGHT):
             waiting.popleft()()
         digests.append(_digest(chunk))
         waiting.append(store.begin_put(f"{folder}/{number:06d}", chunk))
