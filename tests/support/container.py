@@ -58,6 +58,7 @@ class Container(contextlib.ExitStack):
         self.kills = 0
         self.limit: int | None = None
         self.memfd_bytes = 0
+        self._lock = threading.RLock()
         self._groups = _own_groups()
         self._publish(0)
         self._has_ended = threading.Event()
@@ -73,7 +74,8 @@ class Container(contextlib.ExitStack):
 
     def _watch(self) -> None:
         while not self._has_ended.wait(LOOK_EVERY):
-            self._look()
+            with self._lock:
+                self._look()
 
     def _look(self) -> None:
         request = self._root / HEADROOM
@@ -85,16 +87,17 @@ class Container(contextlib.ExitStack):
             self.limit = largest + int(headroom)
         used = largest + self.memfd_bytes
         if sizes and self.limit is not None and used > self.limit:
-            self._kill(max(sizes, key=sizes.get))
+            self.kill_for_memory(max(sizes, key=sizes.get))
             return
         self._publish(used)
         if headroom:
             request.unlink()
 
-    def _kill(self, process: psutil.Process) -> None:
-        # As with the kernel's, the counter has risen when the parent learns of the kill.
-        self.kills += 1
-        self._publish(self.limit)
+    def kill_for_memory(self, process: psutil.Process) -> None:
+        """Kills a process as the kernel does: the counter has risen when its parent learns of it."""
+        with self._lock:
+            self.kills += 1
+            self._publish(self.limit or 0)
         with contextlib.suppress(psutil.NoSuchProcess):
             process.kill()
             wait_for("the end of the killed process", lambda: process.memory_info().rss == 0)
