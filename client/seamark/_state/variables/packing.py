@@ -204,7 +204,8 @@ class Packer:
         """Divides tensors or arrays of one shape into stacks. Yields nothing if they are too few or too large."""
         size = alike[0].nbytes
         if len(alike) >= FEWEST and 0 < size <= LARGEST_ROW:
-            for rows in itertools.batched(alike, STACK_BYTES // size):
+            # `batched` allocates each tuple at its full length, which would be millions for scalar tensors.
+            for rows in itertools.batched(alike, min(STACK_BYTES // size, len(alike))):
                 self._writer.need_memory(len(rows) * size)
                 yield list(rows)
 

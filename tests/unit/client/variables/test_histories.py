@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import cProfile
+import tracemalloc
 
 import numpy as np
 import pytest
@@ -53,6 +54,16 @@ def test_a_further_row_takes_few_calls(row: str, most: int) -> None:
         return sum(each.callcount for each in profile.getstats())
 
     assert (calls(200) - calls(100)) // 100 <= most
+
+
+def test_stacking_a_few_scalars_takes_little_memory() -> None:
+    saving, _ = history_of("tensor", 300)
+    saving.small()
+    tracemalloc.start()
+    saving.small()
+    _, peak = tracemalloc.get_traced_memory()
+    tracemalloc.stop()
+    assert peak < 1 << 20
 
 
 def test_the_shortcut_for_rows_changes_no_snapshot(monkeypatch) -> None:
