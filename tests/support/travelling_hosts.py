@@ -12,6 +12,8 @@ from seamark._auto.sync.choice import last_step_with_files
 from seamark._auto.sync.ledger import Ledger, Mark
 from seamark._auto.sync.of_run import knowledge_in
 from seamark._auto.sync.order import OutputOrder
+from seamark._auto.sync.packing import Packer
+from seamark._auto.sync.parcels import newest_parcels
 from seamark._auto.sync.whereabouts import FileWhereabouts
 from seamark._objects.mount import Mount
 from seamark._worker.host.host_memory import HostMemory
@@ -29,6 +31,7 @@ class TravellingHost:
         self.memory = HostMemory.private()
         self.ledger = Ledger(self.memory, 1)
         self.sender = sending.Sender(self.memory)
+        self.packer = Packer(self.memory)
         roots = {".": str(home), **(moved or {})}
         self.record = RunRecord(roots, "", self.memory, "record")
         self.record.places.append(str(run))
@@ -104,13 +107,18 @@ class TravellingHost:
         self.save_state(step)
         return warnings
 
-    def arrive(self, named=()):
+    def copy(self, step):
+        """Returns the parcel that the next host gets with the snapshot of ``step``."""
+        [parcel] = newest_parcels([self.packer.pack(self.order, step).encode()]).values()
+        return parcel
+
+    def arrive(self, named=(), parcels=()):
         """Restores the outputs, and returns the last step from which this machine can resume; None if any."""
-        self.arrival.restore(self.order.states, named, self.whereabouts)
+        self.arrival.restore(self.order.states, named, self.whereabouts, lambda: parcels)
         return last_step_with_files(self.ledger.restored().limit, 0)
 
-    def resume(self, step, logs=None, named=()):
-        limit = self.arrive(named)
+    def resume(self, step, logs=None, named=(), parcels=()):
+        limit = self.arrive(named, parcels)
         assert limit is None or step <= limit
         self.arrival.lift_limit()
         self.arrival.resume((0, step), logs or {}, lambda path, size, _: os.truncate(path, size))

@@ -67,6 +67,11 @@ def has_all_parts(save: list[Upload]) -> bool:
     return len({each.part for each in save if each.kind == "step" or each.part.endswith("-share")}) == save[0].parts
 
 
+def may_be_complete(save: list[Upload]) -> bool:
+    """Whether a save has all parts, if the copies of a lost host's snapshots count. A resume tries such a save."""
+    return len({each.part.rpartition("-")[0] if each.is_of_rank else each.part for each in save}) == save[0].parts
+
+
 def superseded(
     published: Collection[Upload], begun: Collection[Upload], newest: Upload, kept: int, pinned: Collection[int]
 ) -> set[Upload]:

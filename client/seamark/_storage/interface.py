@@ -46,7 +46,15 @@ class Found(NamedTuple):
 
 
 class ParcelSender(Protocol):
-    """Lets the script's files travel with the copies to other hosts, as *parcels* that this layer does not read."""
+    """Lets the script's files travel with the copies to other hosts, as *parcels* that this layer does not read.
+
+    Attributes:
+        packing_seconds: the CPU time of the last `pack`.
+        lacks_parcel: whether that had to do without the files.
+    """
+
+    packing_seconds: float
+    lacks_parcel: bool
 
     def pack(self, step: int) -> bytes:
         """Returns the parcel for the copy of ``step``; empty in a rank that does not send its host's files."""

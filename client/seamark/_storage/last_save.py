@@ -8,7 +8,8 @@ It does not import torch, which would take seconds.
 The script's files go first, and a step is reported as saved only when they are stored too.
 
 The hosts don't communicate. Each writes its share of the latest step and watches the directory for the other shares. If
-they don't appear, a host may be lost, so it writes everything it has, including its copies of other hosts' snapshots.
+they don't appear, a host may be lost, so it writes everything it has, including its copies of other hosts' snapshots
+and files.
 """
 
 from __future__ import annotations
@@ -208,6 +209,8 @@ class LastSave:
             self._write(version, is_whole=False)
             if self._is_saved(version, waits=ranks_have_ended) or not ranks_have_ended:
                 return
+            if self._job_memory:
+                outputs.send_parcels(self._job_memory, self._memory, version.step)
             self._write(version, is_whole=True)
             self._has_written_copies = True
             if self._is_saved(version, waits=len(good) == 1):

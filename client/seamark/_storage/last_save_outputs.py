@@ -64,6 +64,12 @@ def begin_upload(memory: HostMemory, training: HostMemory, step: int) -> Future[
     return _uploads.submit(send)
 
 
+def send_parcels(memory: HostMemory, training: HostMemory, step: int) -> None:
+    """Stores the files that have come with this host's copies of other hosts' snapshots of ``step``."""
+    for module, order in _orders(training):
+        module.send_parcels(memory, order, step)
+
+
 def send_rest(memory: HostMemory, training: HostMemory) -> None:
     """Sends what the ranks have ordered, and no checkpoint needs."""
     for module, order in _orders(training):

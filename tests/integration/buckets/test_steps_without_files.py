@@ -27,7 +27,7 @@ for step in range(1, 201):
     with open(f"losses-{rank}.txt", "a") as log:
         print(step, loss.item(), file=log)
     if step == 3:
-        torch.save({"step": step}, f"best-{rank}.pt")
+        torch.save({"step": step, "too large for a copy": torch.randn(10**7)}, f"best-{rank}.pt")
     print(f"STEP {step} of {os.getpid()}", flush=True)
     time.sleep(0.2 * os.path.exists(f"{__file__}.slow"))
 print("RESULT", f"{torch.load(f'best-{rank}.pt')['step']:032}", flush=True)
@@ -66,7 +66,7 @@ def test_a_replay_that_is_stopped_does_not_give_its_files_to_the_newest_state(tm
 
 
 @pytest.mark.timeout(400)
-def test_a_host_that_is_lost_before_the_first_checkpoint_gets_its_files_again(tmp_path, script, bucket, s3):
+def test_a_host_that_is_lost_before_its_large_file_is_stored_gets_its_files_again(tmp_path, script, bucket, s3):
     refusal = can_have_machines()
     require(not refusal, refusal)
     job = job_of_two_hosts()

@@ -273,7 +273,7 @@ def exists(path: str) -> bool:
 def saved_steps(path: str) -> set[int]:
     """The steps that have a checkpoint in one training's directory. Raises an OSError if a store fails."""
     if store := store_at(path):
-        return {save[0].step for save in saves.grouped(Archive(store).published()) if saves.has_all_parts(save)}
+        return {save[0].step for save in saves.grouped(Archive(store).published()) if saves.may_be_complete(save)}
     markers = (file.stem for pattern in ("step_*.done", "shard-*/step_*.done") for file in Path(path).glob(pattern))
     snapshots = (file.parent.name for file in Path(path).glob("s*_*_*/rank-*") if _is_share(file))
     return {int(step) for name in (*markers, *snapshots) if (step := name.split("_")[1]).isdecimal()}
@@ -288,7 +288,7 @@ def saved_at(path: str) -> float:
     if store := store_at(path):
         found = store.listing()
         published = Archive(store).published(found.objects)
-        times = [published[save[0]] for save in saves.grouped(published) if saves.has_all_parts(save)]
+        times = [published[save[0]] for save in saves.grouped(published) if saves.may_be_complete(save)]
         inner = (saved_at(f"{path}/{name}") for name in found.folders if name not in (CHUNKS, OUTPUTS))
         return max([0.0, *times, *inner])
     with contextlib.suppress(OSError):

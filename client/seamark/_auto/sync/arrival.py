@@ -1,4 +1,4 @@
-"""Restores the outputs of one checkpoint on a host before the script needs them, and notes which one that is.
+"""Restores the outputs of one checkpoint or copy on a host before the script needs them, and notes which one that is.
 
 A host restores the lists of the host that had its index. If the job has fewer hosts than before, they share the rest.
 """
@@ -16,6 +16,7 @@ from seamark._auto.record.names import absolute, is_below, portable
 from seamark._auto.sync import choice, disks, lists, saved_states
 from seamark._auto.sync.ledger import Holdings, Ledger, Restored
 from seamark._auto.sync.lists import ListName, Moment, OutputEntry, OutputList, Shelf
+from seamark._auto.sync.parcels import Parcel, ParcelShelf
 from seamark._auto.sync.places import is_forbidden, may_hold_outputs
 from seamark._auto.sync.restoring import FileKnowledge, Restorer
 from seamark._auto.sync.whereabouts import FileWhereabouts
@@ -87,13 +88,20 @@ class Arrival:
     # --- restoring -----------------------------------------------------------------------------------------
 
     def restore(
-        self, states: Sequence[str], named: Collection[str], whereabouts: FileWhereabouts, *, has_ended: bool = False
+        self,
+        states: Sequence[str],
+        named: Collection[str],
+        whereabouts: FileWhereabouts,
+        find_parcels: Callable[[], Iterable[Parcel]] = tuple,
+        *,
+        has_ended: bool = False,
     ) -> None:
         """Restores the outputs, unless another process of this host has. Raises an OSError if a store or a disk fails.
 
         Args:
             states: the state directory of each training loop.
             named: the paths on the script's command line.
+            find_parcels: returns the parcels that the job's hosts have for this one.
             has_ended: whether the script has reached its end. The last list then needs no state.
         """
         host, hosts = place = own_place(os.environ)
@@ -115,6 +123,11 @@ class Arrival:
                 saved |= {max(own).moment for own in names.values() if own}
             wanted = saved_states.wanted_moment(states)
             newest = wanted or max(saved, default=choice.START)
+            needs_parcels = (bool(before) or not has_stayed) and not wanted and not has_ended
+            parcels = [each for each in (find_parcels() if needs_parcels else ()) if each.name.moment >= newest]
+            saved |= {parcel.name.moment for parcel in parcels}
+            for other, name in self._keep_parcels(parcels).items():
+                names.setdefault(other, []).append(name)
             chosen = choice.lists_of_hosts(names, max(saved, default=choice.START)) or {host: None}
             for other in chosen:
                 # The job may have lost or gained hosts since this one has begun.
@@ -124,16 +137,31 @@ class Arrival:
                 # No host would restore the other shelves of an earlier job with more hosts.
                 fitting = [name for name in own if name.hosts <= len(chosen)]
                 self._restore_host(
-                    Shelf(self._directory, other),
+                    self._shelf(other),
                     own,
                     choice.lists_to_try(fitting, saved, wanted),
                     newest,
                     has_stayed=has_stayed and other == host,
                     has_written=other == host and bool(whereabouts.files()),
                 )
-            if before or self._held.unsent or self._held.sent != self._restored.limit or len(chosen) > hosts:
+            if before or parcels or self._held.unsent or self._held.sent != self._restored.limit or len(chosen) > hosts:
                 self._held.sent = None
             self._keep()
+
+    def _keep_parcels(self, parcels: Iterable[Parcel]) -> dict[int, ListName]:
+        """Keeps the parcels that have a list, and returns the names of these lists by host."""
+        names = {}
+        for parcel in parcels:
+            # Without the memory for it, the checkpoint has to do.
+            with contextlib.suppress(OSError):
+                if parcel.outputs:
+                    self._ledger.parcels.keep_arrived(parcel)
+                    names[parcel.host] = parcel.name
+        return names
+
+    def _shelf(self, host: int) -> Shelf:
+        parcel = self._ledger.parcels.arrived().get(host)
+        return ParcelShelf(self._directory, parcel) if parcel else Shelf(self._directory, host)
 
     def begin_without_outputs(self) -> None:
         """Notes that the run has no outputs that this host lacks, so that a restart restores nothing."""
@@ -161,7 +189,7 @@ class Arrival:
                     allowed = [each for each in _inside(absent, root) if self._is_allowed(each, absent[each])]
                     inside = {each: absent.pop(each) for each in allowed}
                     self._held.absent_roots.remove(root)
-                    restorer = self._restorer(Shelf(self._directory, host), OutputList())
+                    restorer = self._restorer(self._shelf(host), OutputList())
                     restorer.write(root, restorer.compare(root, inside))
                     self._keep()
 
@@ -390,7 +418,7 @@ class Arrival:
         """Restores the files of an earlier checkpoint than `restore` has expected, as after damage in a tensor."""
         self._held = self._ledger.holdings(self._directory)
         for host, name in self._restored.lists:
-            shelf = Shelf(self._directory, host)
+            shelf = self._shelf(host)
             # With the later files, the run is no worse off than on its old machine.
             with contextlib.suppress(OSError, DamagedObject):
                 earlier = choice.latest_until(shelf.names(), moment)

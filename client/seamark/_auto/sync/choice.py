@@ -9,23 +9,23 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Iterable, Mapping, Sequence
 
-from seamark._auto.sync.lists import ListName, Moment
+from seamark._auto.sync.lists import IN_PARCEL, ListName, Moment
 
 START: Moment = (0, 0)
 """The moment for which a host needs no files."""
 
 
-def lists_to_try(names: Collection[ListName], saved: Iterable[Moment], wanted: Moment | None = None) -> list[ListName]:
-    """Returns the list of each checkpoint that has one, the newest first.
+def lists_to_try(names: Iterable[ListName], saved: Collection[Moment], wanted: Moment | None = None) -> list[ListName]:
+    """Returns the list of each checkpoint that has one, the newest first. A parcel's list comes beside the stored one.
 
     Args:
         names: one host's lists.
-        saved: the moments that have a complete state.
+        saved: the moments that have a complete state, in storage or in another host's memory.
         wanted: the moment that the user has asked for. If it has no list, as the snapshot before an emergency
             checkpoint has none, the next checkpoint's stands in. That is what the disk that stayed would have.
     """
-    last_written = {name.moment: name for name in sorted(names)}
-    found = [last_written[moment] for moment in sorted(saved, reverse=True) if moment in last_written]
+    last_written = {(name.moment, name.serial == IN_PARCEL): name for name in sorted(names)}
+    found = [name for (moment, _), name in sorted(last_written.items(), reverse=True) if moment in saved]
     if wanted is None:
         return found
     return [name for name in found if name.moment >= wanted][-1:]

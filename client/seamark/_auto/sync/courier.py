@@ -1,9 +1,11 @@
 """Sends a host's outputs from outside of the ranks.
 
-The *courier* is a process beside the host's first rank, so that looking at many files takes no time from that rank's
-interpreter. It reads an order and a step from each line of its stdin, which is a socket, and answers with a line that
-has the error, if any, and what to tell the user. It has the low priority of the thread that writes the checkpoints,
-which starts it.
+A *courier* is a process beside the host's first rank, so that looking at many files takes no time from that rank's
+interpreter. It reads a task, an order and a step from each line of its stdin, which is a socket, and answers with a
+line that has the error, if any, what to tell the user, and the CPU time. It has the priority of the thread that starts
+it.
+
+One courier uploads for the checkpoints, and another packs for the copies to the next host, which wait for no upload.
 """
 
 from __future__ import annotations
@@ -14,13 +16,19 @@ import os
 import queue
 import sys
 import threading
+import time
+from typing import Literal
 
 import msgspec
 
+from seamark._auto.record.events import read_events
 from seamark._auto.sync import disks, lists
 from seamark._auto.sync.compile_cache import CompileCache
 from seamark._auto.sync.order import OutputOrder
+from seamark._auto.sync.packing import Packer
+from seamark._auto.sync.parcels import KeptParcels, name_for, newest_parcels, with_whole_record
 from seamark._auto.sync.sending import Sender
+from seamark._base.exceptions import RestartAbort
 from seamark._base.open_files import close_all_from
 from seamark._worker.connection.notices import tell_user
 from seamark._worker.host.host_memory import HostMemory, host_memory
@@ -28,11 +36,13 @@ from seamark._worker.host.host_memory import HostMemory, host_memory
 MEMORY_IN_COURIER = 3
 """The descriptor under which the courier gets the job's host memory."""
 
+Task = Literal["send", "hurry", "pack"]
+
 
 def send_last(memory: HostMemory, order: bytes, step: int) -> str:
     """Sends the outputs for an emergency checkpoint, and returns the error or an empty string.
 
-    ``_storage.last_save_outputs`` looks this function up by name, and `send_rest` too.
+    ``_storage.last_save_outputs`` looks this function up by name, and the next two too.
     """
     decoded = lists.decoded(order, OutputOrder)
     os.environ.update(decoded.environ)
@@ -40,6 +50,19 @@ def send_last(memory: HostMemory, order: bytes, step: int) -> str:
     for warning in warnings:
         tell_user(warning)
     return error
+
+
+def send_parcels(memory: HostMemory, order: bytes, step: int) -> None:
+    """Stores the outputs of the hosts whose snapshots of ``step`` this one writes. Without them, a resume goes back."""
+    decoded = lists.decoded(order, OutputOrder)
+    moment = name_for(decoded, step).moment
+    offered = newest_parcels(KeptParcels(memory, decoded.number).offered().values())
+    parcels = [each for each in offered.values() if each.host != decoded.host and each.outputs]
+    with contextlib.suppress(OSError, RestartAbort):
+        for parcel in with_whole_record(parcels, read_events(decoded.directory)) if parcels else ():
+            if parcel.name.moment >= moment:
+                decoded.check_owner()
+                parcel.store(decoded.directory, moment)
 
 
 def send_rest(memory: HostMemory, order: bytes) -> None:
@@ -54,6 +77,15 @@ def send(sender: Sender, order: OutputOrder, step: int, *, hurries: bool) -> tup
         return "", sender.send(order, step, hurries=hurries) if order.sends_outputs else []
     except OSError as error:
         return str(error), []
+
+
+def _pack(packer: Packer, memory: HostMemory, order: OutputOrder, step: int) -> str:
+    """Leaves the host's parcel for the copy of ``step`` in its memory. Returns the error or an empty string."""
+    try:
+        KeptParcels(memory, order.number).offer(order.host, packer.pack(order, step).encode())
+    except OSError as error:
+        return str(error)
+    return ""
 
 
 def _send_compile_cache(memory: HostMemory, order: OutputOrder) -> list[str]:
@@ -85,14 +117,19 @@ def main() -> None:
 
     threading.Thread(target=read_requests, daemon=True).start()
     sender = Sender(memory)
+    packer = Packer(memory)
     while True:
-        fields, step, hurries = json.loads(requests.get())
+        task, fields, step = json.loads(requests.get())
         order = msgspec.convert(fields, OutputOrder)
-        error, warnings = send(sender, order, step, hurries=hurries)
+        began = time.process_time()
+        if task == "pack":
+            error, warnings = _pack(packer, memory, order, step), list[str]()
+        else:
+            error, warnings = send(sender, order, step, hurries=task == "hurry")
         # The emergency checkpoint writer sends the cache after the state.
-        if not hurries:
+        if task == "send":
             warnings += _send_compile_cache(memory, order)
-        os.write(0, json.dumps([error, warnings]).encode() + b"\n")
+        os.write(0, json.dumps([error, warnings, time.process_time() - began]).encode() + b"\n")
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Has each host's courier send the outputs when the engine writes a checkpoint."""
+"""Has each host's couriers send the outputs when the engine writes a checkpoint, or copies a snapshot."""
 
 from __future__ import annotations
 
@@ -16,26 +16,26 @@ import msgspec
 
 from seamark._auto.sync import courier, disks, lists
 from seamark._auto.sync.of_run import Travel
+from seamark._auto.sync.parcels import Parcel, name_for
 from seamark._auto.sync.sending import Sender
 from seamark._base.environment import MEMORY_FD, for_helper
 from seamark._base.shown_paths import shown_path
 from seamark._engine.training_run import TrainingRun
 from seamark._objects.bucket import SIGNALS, has_input
 from seamark._torch.group import default_store, gather, own_rank, world_size
-from seamark._worker.connection.notices import some, tell_user
+from seamark._worker.connection.notices import log_only, some, tell_user
 
 LOOK_EVERY = 0.05
 FAILED = 1 << 20
 """What a host adds to the count of a meeting if its outputs are not stored."""
 CANCELLED = "their upload was cancelled"
 ERROR = "seamark/outputs/error"
-
-_couriers: list[tuple[int, socket.socket]] = []
-"""The process id of this process's courier and the connection to it, if it has one."""
+PACKS_WITHIN = 15.0
+"""The seconds after which a copy goes to the next host without the outputs, as when their disk hangs."""
 
 
 def dispatch_outputs(travel: Travel, run: TrainingRun, host: str, directories: list[str], states: list[str]) -> bool:
-    """Lets the outputs travel with the checkpoints of ``run``, if a host has any ``directories``. It is collective.
+    """Lets the outputs travel with the checkpoints and copies of ``run``, if a host has ``directories``. Collective.
 
     The compile cache goes the same way, even if no outputs do.
 
@@ -60,11 +60,16 @@ def dispatch_outputs(travel: Travel, run: TrainingRun, host: str, directories: l
     order.host, order.hosts, order.states, order.job = hosts.index(host), len(hosts), states, run.training.job
     earlier = {each for other, identities in told if hosts.index(other) < order.host for each in identities}
     order.elsewhere = [path for path, identity in own.items() if identity in earlier]
+    later = {each for other, identities in told if hosts.index(other) > order.host for each in identities}
+    order.sends_for_others = not later.isdisjoint(own.values())
     sender = Dispatch(travel, leads=own_rank() == travel.local_ranks[0])
     # A restart only passes through the loops before the last one, whose outputs must stay the stored ones.
     if run.may_go_back:
+        if sender.leads:
+            travel.ledger.parcels.go_on_from((len(states) - 1, run.step), len(hosts))
         # The end of a host may have cut the last upload short, and no stored list knows its successor's disk.
         soon = travel.is_on and len(hosts) > 1 and any(is_new for _, _, is_new, _ in answers)
+        run.snapshots.memory.parcels = sender
         run.send_outputs_with(sender, courier.__name__, lists.encoded(order), soon=soon)
     if travel.is_on and own_rank() == 0 and not travel.description:
         places = some([os.path.join(shown_path(path), "") for path in directories], ", ") or "its directories"
@@ -82,10 +87,12 @@ def _shared_identity(path: str) -> str:
 
 
 class Dispatch:
-    """The engine's ``OutputSender``. ``leads`` is set in the first rank of each host, which has the courier."""
+    """The engine's ``OutputSender`` and ``ParcelSender``. The first rank of each host ``leads``, with the couriers."""
 
     def __init__(self, travel: Travel, *, leads: bool) -> None:
         self._travel, self.leads, self._last_key = travel, leads, ""
+        self.packing_seconds = 0.0
+        self.lacks_parcel = False
         self._store = default_store() if world_size() > 1 else None
 
     def send(self, step: int, is_cancelled: Callable[[], bool], *, hurries: bool = False) -> str:
@@ -94,22 +101,29 @@ class Dispatch:
             return ""
         if self._travel.has_ended:
             return self._send_at_end(step)
-        self._travel.note_environment()
-        try:
-            connection = _couriers[0][1] if _couriers else _start_courier(self._travel)
-            connection.sendall(json.dumps([msgspec.to_builtins(self._travel.order), step, hurries]).encode() + b"\n")
-            while not has_input(connection, LOOK_EVERY):
-                if is_cancelled():
-                    _stop_courier()
-                    return CANCELLED
-            with connection.makefile("rb") as answers:
-                error, warnings = json.loads(answers.readline())
-        except (OSError, ValueError):
-            _stop_courier()
-            return "the process that sends them has failed. The rank's log may say why"
-        for warning in warnings:
-            tell_user(warning)
-        return str(error)
+        return _UPLOADING.ask(self._travel, "hurry" if hurries else "send", step, is_cancelled)
+
+    def pack(self, step: int) -> bytes:
+        """Returns this host's index in a line, and then its parcel."""
+        travel = self._travel
+        if not (self.leads and travel.is_on):
+            return b""
+        host = travel.order.host
+        end = time.monotonic() + PACKS_WITHIN
+        error = _PACKING.ask(travel, "pack", step, lambda: time.monotonic() > end)
+        self.packing_seconds = _PACKING.cpu_seconds
+        if error:
+            travel.ledger.parcels.offer(host, Parcel(host, name_for(travel.order, step)).encode())
+        if error and not self.lacks_parcel:
+            why = f"reading them takes more than {PACKS_WITHIN:.0f} s" if error == CANCELLED else error
+            log_only(f"the copy of step {step} on the next host lacks the run's files: {why}")
+        self.lacks_parcel = bool(error)
+        return b"%d\n" % host + travel.ledger.parcels.offer_of(host)
+
+    def keep(self, parcel: bytes) -> None:
+        """Keeps a result of another host's `pack`."""
+        host, _, encoded = parcel.partition(b"\n")
+        self._travel.ledger.parcels.offer(int(host), encoded)
 
     def _send_at_end(self, step: int) -> str:
         """Sends the outputs for the final checkpoint. The job's last upload repeats the warnings."""
@@ -145,7 +159,55 @@ class Dispatch:
         return error
 
 
-def _start_courier(travel: Travel) -> socket.socket:
+class _CourierLink:
+    """The connection to one of this process's couriers, which is started when it is first needed."""
+
+    def __init__(self) -> None:
+        self.cpu_seconds = 0.0
+        """The CPU time of the last task."""
+        self._running: tuple[int, socket.socket] | None = None
+        self._lock = threading.Lock()
+        os.register_at_fork(after_in_child=self._leave)
+
+    def ask(self, travel: Travel, task: courier.Task, step: int, is_cancelled: Callable[[], bool]) -> str:
+        """Waits for the courier to do a task, and returns the error or an empty string."""
+        travel.note_environment()
+        # The threads of two training loops may overlap.
+        with self._lock:
+            try:
+                self._running = self._running or _start_courier(travel)
+                _, connection = self._running
+                connection.sendall(json.dumps([task, msgspec.to_builtins(travel.order), step]).encode() + b"\n")
+                while not has_input(connection, LOOK_EVERY):
+                    if is_cancelled():
+                        self._stop()
+                        return CANCELLED
+                with connection.makefile("rb") as answers:
+                    error, warnings, self.cpu_seconds = json.loads(answers.readline())
+            except (OSError, ValueError):
+                self._stop()
+                return "the process that sends them has failed. The rank's log may say why"
+        for warning in warnings:
+            tell_user(warning)
+        return str(error)
+
+    def _stop(self) -> None:
+        if self._running:
+            pid, connection = self._running
+            self._running = None
+            with connection, contextlib.suppress(OSError):
+                if os.waitpid(pid, os.WNOHANG) == (0, 0):
+                    os.kill(pid, signal.SIGKILL)
+                    os.waitpid(pid, 0)
+
+    def _leave(self) -> None:
+        self._lock = threading.Lock()
+        if self._running:
+            self._running[1].close()
+        self._running = None
+
+
+def _start_courier(travel: Travel) -> tuple[int, socket.socket]:
     own, other = socket.socketpair()
     # The script may have set a default timeout.
     own.settimeout(None)
@@ -162,22 +224,8 @@ def _start_courier(travel: Travel) -> socket.socket:
             ],
             setsigmask=SIGNALS,
         )
-    _couriers.append((pid, own))
-    return own
+    return pid, own
 
 
-def _stop_courier() -> None:
-    while _couriers:
-        pid, connection = _couriers.pop()
-        with connection, contextlib.suppress(OSError):
-            if os.waitpid(pid, os.WNOHANG) == (0, 0):
-                os.kill(pid, signal.SIGKILL)
-                os.waitpid(pid, 0)
-
-
-def _leave_courier() -> None:
-    while _couriers:
-        _couriers.pop()[1].close()
-
-
-os.register_at_fork(after_in_child=_leave_courier)
+_UPLOADING = _CourierLink()
+_PACKING = _CourierLink()

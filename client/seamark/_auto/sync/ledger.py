@@ -13,6 +13,7 @@ from seamark._auto.files.series import CLOCK_TICK
 from seamark._auto.files.write_log import WriteLog
 from seamark._auto.sync.lists import ListName, Moment, OutputEntry, decoded, encoded
 from seamark._auto.sync.ownership import Sightings
+from seamark._auto.sync.parcels import KeptParcels
 from seamark._auto.sync.selection import Period
 from seamark._worker.host.host_memory import HostMemory
 
@@ -114,6 +115,7 @@ class Ledger:
         names = ("held", "restored", "times")
         self._holdings, self._restored, self._times = (memory.area(f"outputs {name} {number}") for name in names)
         self.write_log = WriteLog(memory.area(f"outputs written {number}"))
+        self.parcels = KeptParcels(memory, number)
 
     @property
     def descriptor(self) -> int:

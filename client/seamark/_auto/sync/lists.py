@@ -1,8 +1,8 @@
 """The stored format of a run's outputs.
 
-Each host has a folder ``outputs/host-N`` in the run's directory, to which no other host writes. It holds the host's
-lists, which are compressed JSON, and a folder ``data`` with the contents, as chunks that are named by their checksums.
-A list is written after its chunks, and deleted before them.
+Each host has a folder ``outputs/host-N`` in the run's directory, to which another host writes only when that one is
+lost. It holds the host's lists, which are compressed JSON, and a folder ``data`` with the contents, as chunks that are
+named by their checksums. A list is written after its chunks, and deleted before them.
 
 A long list has only its last entries in itself. The others are in *pages*, which are stored as chunks too, so that
 lists share those in which nothing has changed.
@@ -37,6 +37,8 @@ SHORTEST_PAGE = 256
 """The number of entries. An average page has twice as many."""
 WHOLE, PAGED = 1, 2
 """The formats of a list without and with pages. A release that knows no pages refuses the second."""
+IN_PARCEL = 10**9
+"""The serial of a list that is not stored, but in a parcel. That is used only if no checkpoint is newer."""
 
 Moment = tuple[int, int]
 """A point in a run: the number of a training loop, and a step of it."""

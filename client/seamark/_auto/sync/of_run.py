@@ -28,12 +28,14 @@ from seamark._auto.sync.arrival import Arrival, own_place
 from seamark._auto.sync.ledger import Ledger, Mark
 from seamark._auto.sync.lists import Moment
 from seamark._auto.sync.order import OutputOrder
+from seamark._auto.sync.parcels import Parcel, newest_parcels, with_whole_record
 from seamark._auto.sync.restoring import FileKnowledge
 from seamark._auto.sync.sending import LOGS, Sender
 from seamark._auto.sync.whereabouts import FileWhereabouts
 from seamark._base.environment import AUTO_RESUME, JOB_FILES, LOOPS_DIRECTORY
 from seamark._base.job_settings import COPY_OUTPUTS, EXCLUDE_OUTPUTS, INCLUDE_OUTPUTS
 from seamark._base.urls import is_url
+from seamark._engine.prefetching import parcels_of_hosts
 from seamark._torch.compilers import named_caches
 from seamark._worker.host import launched
 from seamark._worker.host.host_memory import HostMemory
@@ -129,7 +131,22 @@ class Travel:
             whereabouts = FileWhereabouts(self._record, earlier, order, host, ranks)
             # Only a script of a command can be left out. Any other resumes from a state.
             has_ended = finished.has_ended(earlier) and launched.is_below_launcher()
-            self._arrival.restore(states, named, whereabouts, has_ended=has_ended)
+            self._arrival.restore(states, named, whereabouts, lambda: self._find_parcels(earlier), has_ended=has_ended)
+
+    def _find_parcels(self, earlier: list[Event]) -> list[Parcel]:
+        """Returns the parcels of the hosts whose place this one takes, from the memory of all hosts."""
+        if all(event.job != self._record.job for event in earlier):
+            return []
+        host, hosts = own_place(os.environ)
+        kept = self.ledger.parcels
+
+        def is_wanted(name: str) -> bool:
+            owner = kept.host_of(name)
+            return owner is not None and owner % hosts == host
+
+        found = [data for name, data in kept.offered().items() if is_wanted(name)]
+        found += parcels_of_hosts(self.order.number, is_wanted)
+        return with_whole_record(newest_parcels(found).values(), earlier)
 
     def step_of_files(self, training: int) -> int | None:
         """Returns the last step of a training loop for which this host has the files; None if it has those of all."""

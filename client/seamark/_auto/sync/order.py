@@ -31,6 +31,7 @@ class OutputOrder(msgspec.Struct):
         foreign, included, excluded, caches: as in ``Barriers``.
         secrets: the values that no stored text may have.
         elsewhere: the directories that an earlier host shares with this one, and sends.
+        sends_for_others: whether a later host shares one of the directories that this one sends.
         environ: the variables of the ranks that the emergency checkpoint writer lacks.
         copies_all: whether a directory travels even if it is as durable as the run's.
         sends_outputs, sends_compile_cache: what travels.
@@ -57,6 +58,7 @@ class OutputOrder(msgspec.Struct):
     caches: list[str] = []
     secrets: list[str] = []
     elsewhere: list[str] = []
+    sends_for_others: bool = False
     environ: dict[str, str] = {}
     copies_all: bool = False
     sends_outputs: bool = True

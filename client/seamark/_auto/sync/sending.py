@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import abc
 import contextlib
 import functools
 import os
 import stat
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Mapping
 from typing import BinaryIO
 
 from msgspec.structs import replace
@@ -20,8 +21,8 @@ from seamark._auto.files.writers.writings import Writings
 from seamark._auto.record.names import is_below, portable
 from seamark._auto.sync import choice, disks, lists, saved_states, secret_files
 from seamark._auto.sync.comparing import has_chunk, stamp_of
-from seamark._auto.sync.ledger import Ledger
-from seamark._auto.sync.lists import CHUNK_BYTES, DATA, IN_FLIGHT, ListName, OutputEntry, OutputList, Shelf
+from seamark._auto.sync.ledger import Holdings, Ledger
+from seamark._auto.sync.lists import CHUNK_BYTES, DATA, IN_FLIGHT, ListName, Moment, OutputEntry, OutputList, Shelf
 from seamark._auto.sync.order import OutputOrder
 from seamark._auto.sync.survey import Survey
 from seamark._base.urls import is_url
@@ -51,88 +52,40 @@ def _is_denied(path: str) -> bool:
     return False
 
 
-class Sender:
-    """Sends one host's outputs. It remembers which chunks are stored, so use one object for all checkpoints."""
+class Collector(abc.ABC):
+    """Reads the outputs that have changed on one host, and lists all. A subclass says where their chunks go."""
+
+    _order: OutputOrder
+    _held: Holdings
 
     def __init__(self, memory: HostMemory) -> None:
         self._memory = memory
         self._stored: set[str] | None = None
-        self._lists: dict[ListName, set[str]] = {}
-        """The chunks of each stored list."""
-        self._damaged: set[ListName] = set()
-        self._waiting = deque[Callable[[], object]]()
+        """The chunks that need not be put again."""
 
-    def send(self, order: OutputOrder, step: int, *, hurries: bool = False, is_final: bool = False) -> list[str]:
-        """Stores the outputs for the checkpoint of ``step``, and returns warnings. Raises an OSError if that fails.
+    @abc.abstractmethod
+    def _put(self, digest: str, data: bytes) -> None:
+        """Takes a new chunk. Raises a ``StoreError`` if it can't."""
 
-        Args:
-            hurries: whether the machine may be about to vanish. Then nothing is uploaded if the checkpoint has a list
-                without open files.
-            is_final: whether the script has ended. Then a file that is still open stays so.
-        """
-        ledger, self._order, self._step = Ledger(self._memory, order.number), order, step
-        with ledger.locked():
-            limit = ledger.restored().limit
-            if limit and limit < (len(order.states) - 1, step) and not is_final:
-                raise StoreError("this host does not have those of that step")
-            self._held = held = ledger.holdings(order.directory)
-            # An exiting rank closes its files, so that an archive becomes complete.
-            has_open_files = any(entry.is_open for entry in held.entries.values())
-            is_stored = hurries and held.sent == (len(order.states) - 1, step) and not has_open_files
-            self._shelf = Shelf(order.directory, order.host)
-            self._survey = survey = Survey(order, ledger, held, is_final=is_final)
-            self._found = {survey.portable(path): status for path, status in survey.findings.outputs.items()}
-            self._missing = set(map(survey.portable, survey.findings.unreadable))
-            self._denied: set[str] = set()
-            if hurries:
-                # The next job has to know the files of the last steps, also if their rank was cut off.
-                survey.record.flush(syncs=True)
-            if is_stored and not self._unstored_stamps():
-                return []
-            try:
-                order.check_owner()
-                self._read_shelf()
-                if not is_stored:
-                    self._upload()
-                name = self._publish()
-            except BaseException:
-                # Some chunks of this attempt may not have arrived.
-                self._stored = None
-                self._waiting.clear()
-                raise
-            if is_stored:
-                return []
-            warnings = list(survey.notes())
-            held.sent = None if self._missing else name.moment
-            held.unsent = sorted(self._missing)
-            held.damaged -= self._stored or set()
-            held.roots = list(map(survey.portable, survey.roots))
-            held.sightings.settle(survey.findings.outputs)
-            ledger.keep(held)
-            # The next list tries again.
-            with contextlib.suppress(OSError):
-                self._delete_unused(name)
-        if self._missing and not is_final:
-            raise StoreError(f"can't read {some(sorted(self._missing), ', ')}")
-        if unread := sorted(self._missing | self._denied):
-            warnings.append(f"these outputs can't be read, and are lost with this machine: {some(unread, ', ')}")
-        if is_final and (are_open := self._unfinished()):
-            warnings.append(
-                f"the script has not closed these files, so their copies may lack the end: {some(are_open, ', ')}"
-            )
-        return warnings
+    def _begin_with(self, survey: Survey) -> None:
+        self._survey = survey
+        self._found = {survey.portable(path): status for path, status in survey.findings.outputs.items()}
+        self._missing = set(map(survey.portable, survey.findings.unreadable))
+        self._denied: set[str] = set()
 
-    def _unfinished(self) -> list[str]:
-        """Returns the open files whose writers may still have something to add. Some are whole at any time."""
-        survey = self._survey
-        in_place = Writings(survey.record, survey.events, "update").earlier
+    def _check_limit(self, ledger: Ledger, moment: Moment) -> None:
+        limit = ledger.restored().limit
+        if limit and limit < moment:
+            raise StoreError("this host does not have those of that step")
 
-        def is_whole(path: str) -> bool:
-            updated = in_place.get(survey.absolute(path))
-            is_updated = updated is not None and not updated.is_over
-            return is_updated or self._is_text(path) or databases.is_part_of_database(self._source(path))
+    def _unreadable(self) -> StoreError:
+        return StoreError(f"can't read {some(sorted(self._missing), ', ')}")
 
-        return [path for path, entry in self._held.entries.items() if entry.is_open and not is_whole(path)]
+    def _arrived_chunks(self, ledger: Ledger) -> dict[str, bytes]:
+        """Returns the chunks of this host's outputs that have come in a parcel, and so may not be stored."""
+        chunks = {digest: data for each in ledger.parcels.arrived().values() for digest, data in each.chunks.items()}
+        entries = (self._held.absent | self._held.entries).values() if chunks else ()
+        return {digest: chunks[digest] for entry in entries for digest in entry.chunks if digest in chunks}
 
     def _is_log(self, path: str) -> bool:
         return path.endswith(LOGS) or self._survey.ownership.is_log(self._survey.absolute(path))
@@ -146,11 +99,14 @@ class Sender:
         absolute = self._survey.absolute(path)
         return self._survey.moved.get(absolute) or os.path.realpath(absolute)
 
-    # --- uploading -----------------------------------------------------------------------------------------
+    # --- reading -------------------------------------------------------------------------------------------
 
-    def _upload(self) -> None:
+    def _collect(self, arrived: Mapping[str, bytes], stay_open: Collection[str] = ()) -> None:
+        """Puts the ``arrived`` chunks and those of the changed files. It does not wait for those that ``stay_open``."""
         held, found, changed = self._held, self._found, []
-        were_open = {path for path, entry in held.entries.items() if entry.is_open}
+        for data in arrived.values():
+            self._collect_chunk(data)
+        were_open = {path for path, entry in held.entries.items() if entry.is_open}.union(stay_open)
         held.absent = {path: each for path, each in held.absent.items() if path not in found and self._has(each)}
         self._drop_removed()
         held.signatures = {path: each for path, each in held.signatures.items() if path in held.entries}
@@ -167,7 +123,7 @@ class Sender:
         for left in reversed(range(ROUNDS)):
             read = dict[str, os.stat_result]()
             for path in changed:
-                if before := self._upload_file(path):
+                if before := self._collect_file(path):
                     read[path] = before
             # A log stays open, but a checkpoint that the script is saving is soon complete.
             changed = [path for path in self._settle(read) if path not in were_open]
@@ -207,8 +163,8 @@ class Sender:
             target = os.path.relpath(real, os.path.realpath(os.path.dirname(link)))
         return OutputEntry("link", 0o777, status.st_mtime_ns, target=target)
 
-    def _upload_file(self, path: str) -> os.stat_result | None:
-        """Uploads a file's new chunks, and returns its status from before. It counts as open until `_settle`."""
+    def _collect_file(self, path: str) -> os.stat_result | None:
+        """Puts a file's new chunks, and returns its status from before. It counts as open until `_settle`."""
         held = self._held
         held.signatures.pop(path, None)
         try:
@@ -240,7 +196,7 @@ class Sender:
         return status
 
     def _read(self, path: str, file: BinaryIO, status: os.stat_result) -> OutputEntry | None:
-        """Uploads the content of a file, and returns its entry; None if it may hold a secret."""
+        """Puts the content of a file, and returns its entry; None if it may hold a secret."""
         may_hold_secrets = self._survey.absolute(path) in self._order.included
         if not may_hold_secrets and path in self._held.secrets and status.st_size > secret_files.LARGEST_TEXT:
             return None
@@ -250,7 +206,7 @@ class Sender:
         while data := file.read(min(CHUNK_BYTES, status.st_size - size)):
             if not size and not may_hold_secrets and secret_files.reveals_secret(data, self._order.secrets):
                 return None
-            chunks.append(self._upload_chunk(data))
+            chunks.append(self._collect_chunk(data))
             size += len(data)
         return OutputEntry(
             "file",
@@ -274,12 +230,10 @@ class Sender:
             count -= 1
         return list(before.chunks[:count]) if count and has_chunk(file, before, 0) else []
 
-    def _upload_chunk(self, data: bytes) -> str:
+    def _collect_chunk(self, data: bytes) -> str:
         assert self._stored is not None
         if (digest := lists.digest_of(data)) not in self._stored:
-            if len(self._waiting) >= IN_FLIGHT:
-                self._waiting.popleft()()
-            self._waiting.append(self._shelf.store.begin_put(f"{DATA}/{digest}", [data]))
+            self._put(digest, data)
             self._stored.add(digest)
         return digest
 
@@ -301,6 +255,121 @@ class Sender:
 
     def _has(self, entry: OutputEntry) -> bool:
         return self._stored is not None and self._stored.issuperset(entry.chunks)
+
+    # --- listing -------------------------------------------------------------------------------------------
+
+    def _list(self) -> OutputList:
+        order, held, survey = self._order, self._held, self._survey
+        outputs = OutputList(
+            at=time.time(),
+            roots=sorted({*map(survey.portable, survey.roots), *held.absent_roots}),
+            entries=held.absent | held.entries,
+            missing=sorted(self._missing),
+            tails=Appends(survey.record).export(),
+            job=order.job_checksum,
+            disks={survey.portable(root): disks.disk_of(root).identity for root in survey.roots},
+            left=self._unstored_stamps(),
+            removed=held.removed,
+            left_out=sorted({*map(survey.portable, survey.findings.secrets | survey.findings.left_out), *self._denied}),
+        )
+        return outputs.renamed(functools.partial(portable, roots=order.moved)) if order.moved else outputs
+
+    def _unstored_stamps(self) -> dict[str, str]:
+        """Returns ``OutputList.left``."""
+        stamps = {}
+        for path, status in self._found.items():
+            entry = self._held.entries.get(path)
+            stamp = stamp_of(status.st_size, status.st_mtime_ns)
+            is_newer = entry is not None and entry.kind != "directory" and status.st_mtime_ns > entry.mtime
+            if stamp and (is_newer or path in self._missing):
+                stamps[path] = stamp
+        return stamps
+
+
+class Sender(Collector):
+    """Sends one host's outputs. It remembers which chunks are stored, so use one object for all checkpoints."""
+
+    def __init__(self, memory: HostMemory) -> None:
+        super().__init__(memory)
+        self._lists: dict[ListName, set[str]] = {}
+        """The chunks of each stored list."""
+        self._damaged: set[ListName] = set()
+        self._waiting = deque[Callable[[], object]]()
+
+    def send(self, order: OutputOrder, step: int, *, hurries: bool = False, is_final: bool = False) -> list[str]:
+        """Stores the outputs for the checkpoint of ``step``, and returns warnings. Raises an OSError if that fails.
+
+        Args:
+            hurries: whether the machine may be about to vanish. Then nothing is uploaded if the checkpoint has a list
+                without open files.
+            is_final: whether the script has ended. Then a file that is still open stays so.
+        """
+        ledger, self._order, self._step = Ledger(self._memory, order.number), order, step
+        with ledger.locked():
+            if not is_final:
+                self._check_limit(ledger, (len(order.states) - 1, step))
+            self._held = held = ledger.holdings(order.directory)
+            # An exiting rank closes its files, so that an archive becomes complete.
+            has_open_files = any(entry.is_open for entry in held.entries.values())
+            is_stored = hurries and held.sent == (len(order.states) - 1, step) and not has_open_files
+            self._shelf = Shelf(order.directory, order.host)
+            survey = Survey(order, ledger, held, is_final=is_final)
+            self._begin_with(survey)
+            if hurries:
+                # The next job has to know the files of the last steps, also if their rank was cut off.
+                survey.record.flush(syncs=True)
+            if is_stored and not self._unstored_stamps():
+                return []
+            try:
+                order.check_owner()
+                self._read_shelf()
+                if not is_stored:
+                    self._collect(self._arrived_chunks(ledger))
+                name = self._publish()
+            except BaseException:
+                # Some chunks of this attempt may not have arrived.
+                self._stored = None
+                self._waiting.clear()
+                raise
+            if is_stored:
+                return []
+            warnings = list(survey.notes())
+            held.sent = None if self._missing else name.moment
+            held.unsent = sorted(self._missing)
+            held.damaged -= self._stored or set()
+            held.roots = list(map(survey.portable, survey.roots))
+            held.sightings.settle(survey.findings.outputs)
+            ledger.keep(held)
+            ledger.parcels.drop_arrived()
+            # The next list tries again.
+            with contextlib.suppress(OSError):
+                self._delete_unused(name)
+        if self._missing and not is_final:
+            raise self._unreadable()
+        if unread := sorted(self._missing | self._denied):
+            warnings.append(f"these outputs can't be read, and are lost with this machine: {some(unread, ', ')}")
+        if is_final and (are_open := self._unfinished()):
+            warnings.append(
+                f"the script has not closed these files, so their copies may lack the end: {some(are_open, ', ')}"
+            )
+        return warnings
+
+    def _unfinished(self) -> list[str]:
+        """Returns the open files whose writers may still have something to add. Some are whole at any time."""
+        survey = self._survey
+        in_place = Writings(survey.record, survey.events, "update").earlier
+
+        def is_whole(path: str) -> bool:
+            updated = in_place.get(survey.absolute(path))
+            is_updated = updated is not None and not updated.is_over
+            return is_updated or self._is_text(path) or databases.is_part_of_database(self._source(path))
+
+        return [path for path, entry in self._held.entries.items() if entry.is_open and not is_whole(path)]
+
+    def _put(self, digest: str, data: bytes) -> None:
+        if len(self._waiting) >= IN_FLIGHT:
+            self._waiting.popleft()()
+        self._waiting.append(self._shelf.store.begin_put(f"{DATA}/{digest}", [data]))
 
     # --- the lists -----------------------------------------------------------------------------------------
 
@@ -324,38 +393,14 @@ class Sender:
             # A killed writer may have left half a file.
             self._delete_chunks(self._stored.difference(*self._lists.values()))
 
-    def _unstored_stamps(self) -> dict[str, str]:
-        """Returns ``OutputList.left``."""
-        stamps = {}
-        for path, status in self._found.items():
-            entry = self._held.entries.get(path)
-            stamp = stamp_of(status.st_size, status.st_mtime_ns)
-            is_newer = entry is not None and entry.kind != "directory" and status.st_mtime_ns > entry.mtime
-            if stamp and (is_newer or path in self._missing):
-                stamps[path] = stamp
-        return stamps
-
     def _publish(self) -> ListName:
-        order, held, survey = self._order, self._held, self._survey
+        order = self._order
         while self._waiting:
             self._waiting.popleft()()
         order.check_owner()
         serial = 1 + max((name.serial for name in self._lists), default=0)
         name = ListName(serial, order.hosts, len(order.states) - 1, self._step)
-        outputs = OutputList(
-            at=time.time(),
-            roots=sorted({*map(survey.portable, survey.roots), *held.absent_roots}),
-            entries=held.absent | held.entries,
-            missing=sorted(self._missing),
-            tails=Appends(survey.record).export(),
-            job=order.job_checksum,
-            disks={survey.portable(root): disks.disk_of(root).identity for root in survey.roots},
-            left=self._unstored_stamps(),
-            removed=held.removed,
-            left_out=sorted({*map(survey.portable, survey.findings.secrets | survey.findings.left_out), *self._denied}),
-        )
-        if order.moved:
-            outputs = outputs.renamed(functools.partial(portable, roots=order.moved))
+        outputs = self._list()
         intact = [chunks for each, chunks in self._lists.items() if each not in self._damaged]
         self._shelf.write(name, outputs, intact)
         assert self._stored is not None

@@ -33,7 +33,10 @@ AT_END = "the run has ended, and "
 
 
 class Survey:
-    """One look at a host's files. Create it within ``Ledger.locked``. Raises an OSError if the record can't be read.
+    """One look at a host's files, whose evidence it adds to ``held``. Raises an OSError if the record can't be read.
+
+    Args:
+        record: that of an earlier look. Then only this host's new events are read, and the run's directory is not.
 
     Attributes:
         events: those of the run's record.
@@ -42,17 +45,20 @@ class Survey:
         roots: the directories whose outputs this host sends.
     """
 
-    def __init__(self, order: OutputOrder, ledger: Ledger, held: Holdings, *, is_final: bool) -> None:
+    def __init__(
+        self, order: OutputOrder, ledger: Ledger, held: Holdings, *, is_final: bool, record: RunRecord | None = None
+    ) -> None:
         self._order = order
         self._held = held
         self._is_final = is_final
-        self.record = RunRecord(order.roots, order.program, ledger.memory, order.record)
-        self.record.places.append(order.directory)
+        self.record = record or RunRecord(order.roots, order.program, ledger.memory, order.record)
+        self.record.places = [order.directory]
         try:
-            self.events = [each for each in self.record.read() if each.program == order.program]
+            events = self.record.read(only_host=record is not None)
         except RestartAbort as error:
             kind = BucketUnreachableError if is_unreachable(error) else StoreError
             raise kind(error.reason) from None
+        self.events = [each for each in events if each.program == order.program]
         self.journal = Journal(self.events, self.record.absolute)
         sightings, held.sightings.offset = ledger.write_log.read(held.sightings.offset)
         held.sightings.add(sightings)

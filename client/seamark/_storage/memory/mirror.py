@@ -103,13 +103,15 @@ class Mirror:
             under_way.append(group.send([_numbers(sender in arriving)], sender, ANSWER))
         is_taken = bool(_receive(group, _numbers(0), receiver, ANSWER))
 
-        # Only the pieces are timed, because waiting for a late rank or a new buffer does not load the network.
+        # The wait for a late rank or a new buffer is not timed, because it does not load the network.
         began = time.monotonic()
         outgoing = _pieces(parcel, own, copy.size) if is_taken else []
         buffers = {sender: _pieces(each.parcel, each.slot, each.description.size) for sender, each in arriving.items()}
         complete = self._transfer(copy.version, outgoing, receiver, buffers)
         ended = time.monotonic()
-        self._rests_until = ended + rest_after_copy(ended - began, late, self._every)
+        # The rest also bounds the CPU time that many files take.
+        seconds = max(ended - began, parcels.packing_seconds if parcels else 0.0)
+        self._rests_until = ended + rest_after_copy(seconds, late, self._every)
 
         for description, slot, received in (arriving[sender] for sender in complete if not is_over()):
             if parcels and len(received):

@@ -1,4 +1,4 @@
-"""Offers a host's snapshots to the job's other hosts, and reads theirs, before the script has a process group.
+"""Offers a host's snapshots and parcels to the other hosts, and reads theirs, before the script has a process group.
 
 Each host adds an `Offer` to the job's TCPStore, which anyone may read and write. So both ends of a connection prove the
 job's secret before anything else is sent. The proofs cover the addresses of the connection, so a relay gets nothing.
@@ -16,7 +16,7 @@ import secrets
 import socket
 import threading
 import time
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 
 import msgspec
 
@@ -32,22 +32,28 @@ from seamark._worker.host.host_memory import SNAPSHOT, Area, HostMemory
 
 OF_FIRST_TRAINING = re.compile(rf"(L\d+:)?0/{SNAPSHOT}.*")
 """Matches the staging buffers of a script's first training loop, whose state is the first to be restored."""
+PARCEL = "parcel "
+"""An area with this name prefix has, as its header, the script's files that belong to a snapshot."""
 PATIENCE = 10.0
 """Seconds to wait for the offers of the other hosts, and for a peer's proof."""
+PATIENCE_FOR_PARCELS = 60.0
+"""Seconds for which a new host waits for those offers before its script starts. Giving up costs training."""
 LOOK_EVERY = 0.1
 PROOF_BYTES = 32
 
 SnapshotName = tuple[Version, int]
 """A snapshot's version and rank."""
 Snapshots = Mapping[SnapshotName, tuple[Description, Area]]
+Parcels = Mapping[str, Area]
 
 
 class Offer(msgspec.Struct):
-    """The snapshots that a host has, and the address at which it serves them."""
+    """The snapshots and the parcels that a host has, and the address at which it serves them."""
 
     host: int
     address: tuple[str, int]
     snapshots: list[SnapshotName]
+    parcels: list[str] = []
 
 
 def snapshots_in(memory: HostMemory) -> Snapshots:
@@ -57,19 +63,45 @@ def snapshots_in(memory: HostMemory) -> Snapshots:
     return {(found.version, found.rank): (found, area) for found, area in described if found}
 
 
-def exchange_offers(order: PrefetchOrder, snapshots: Snapshots) -> list[Offer]:
-    """Starts to serve ``snapshots`` in the background, and returns the offers of all hosts that make one in time."""
+def exchange_offers(order: PrefetchOrder, snapshots: Snapshots, parcels: Parcels | None = None) -> list[Offer]:
+    """Starts to serve both in the background, and returns the offers of all hosts that make one in time."""
+    with _job_store() as store:
+        address = serve(_own_address() or store.own_address, snapshots, parcels) if snapshots or parcels else ("", 0)
+        offer = Offer(order.host, address, list(snapshots), list(parcels or ()))
+        return _offers_after(msgspec.json.encode(offer) + b"\n", store, order, PATIENCE)
+
+
+def fetch_parcels(order: PrefetchOrder, is_wanted: Callable[[str], bool]) -> list[bytes]:
+    """Returns the parcels with wanted names from the other hosts, as far as these can be reached."""
+    offers = []
+    with contextlib.suppress(OSError, msgspec.DecodeError), _job_store() as store:
+        offers = _offers_after(b"", store, order, PATIENCE_FOR_PARCELS)
+    found = []
+    for offer in (each for each in offers if each.host != order.host):
+        for name in filter(is_wanted, offer.parcels):
+            with contextlib.suppress(OSError), socket.create_connection(offer.address, PATIENCE) as connection:
+                _check_peer(connection, is_server=False)
+                connection.settimeout(PATIENCE)
+                send(connection, name)
+                found.append(bytes(receive(connection)[1]))
+    return found
+
+
+def _job_store() -> contextlib.closing[LightStore]:
     host, _, port = os.environ[STORE].rpartition(":")
+    return contextlib.closing(LightStore(host, int(port)))
+
+
+def _offers_after(own: bytes, store: LightStore, order: PrefetchOrder, patience: float) -> list[Offer]:
+    """Adds ``own`` to the offers, and waits for those of the other hosts."""
     key = f"seamark/prefetch/{order.start}"
-    with contextlib.closing(LightStore(host, int(port))) as store:
-        address = serve(_own_address() or store.own_address, snapshots) if snapshots else ("", 0)
-        store.append(key, msgspec.json.encode(Offer(order.host, address, list(snapshots))) + b"\n")
-        end = time.monotonic() + PATIENCE
-        while True:
-            offers = {offer.host: offer for offer in msgspec.json.Decoder(Offer).decode_lines(store.get(key))}
-            if len(offers) >= order.hosts or time.monotonic() > end:
-                return list(offers.values())
-            time.sleep(LOOK_EVERY)
+    store.append(key, own)
+    end = time.monotonic() + patience
+    while True:
+        offers = {offer.host: offer for offer in msgspec.json.Decoder(Offer).decode_lines(store.get(key))}
+        if len(offers.keys() | {order.host}) >= order.hosts or time.monotonic() > end:
+            return list(offers.values())
+        time.sleep(LOOK_EVERY)
 
 
 def _own_address() -> str:
@@ -114,25 +146,29 @@ class NeighbourSource:
         return connection, decode(bytes(header))
 
 
-def serve(host: str, snapshots: Snapshots) -> tuple[str, int]:
-    """Serves ``snapshots`` on a free port of the address ``host`` until this process exits. Returns both."""
+def serve(host: str, snapshots: Snapshots, parcels: Parcels | None = None) -> tuple[str, int]:
+    """Serves snapshots and parcels on a free port of the address ``host`` until this process exits. Returns both."""
     listener = socket.create_server((host, 0), family=socket.AF_INET6 if ":" in host else socket.AF_INET)
 
     def accept_all() -> None:
         with contextlib.suppress(OSError), listener:
             while True:
                 connection, _ = listener.accept()
-                threading.Thread(target=_answer, args=(connection, snapshots), daemon=True).start()
+                threading.Thread(target=_answer, args=(connection, snapshots, parcels or {}), daemon=True).start()
 
     threading.Thread(target=accept_all, daemon=True).start()
     return host, listener.getsockname()[1]
 
 
-def _answer(connection: socket.socket, snapshots: Snapshots) -> None:
-    """Sends the description of the snapshot that a peer names, and then each range of it that the peer asks for."""
+def _answer(connection: socket.socket, snapshots: Snapshots, parcels: Parcels) -> None:
+    """Sends the parcel that a peer names. Of a snapshot, it sends the description, and then each range asked for."""
     with contextlib.suppress(OSError, KeyError), connection:
         _check_peer(connection, is_server=True)
-        description, area = snapshots[msgspec.json.decode(receive(connection)[0], type=SnapshotName)]
+        name = msgspec.json.decode(receive(connection)[0], type=SnapshotName | str)
+        if isinstance(name, str):
+            send(connection, None, [parcels[name].read_header()])
+            return
+        description, area = snapshots[name]
         send(connection, None, [description.encode()])
         data = memoryview(area.map(description.size or 1))
         while True:

@@ -23,6 +23,7 @@ from seamark._state.schema import Content
 from seamark._storage.memory.budget import NEGLIGIBLE, SHORTEST_LOOK
 from seamark._storage.prefetch.cache import Cache
 from seamark._storage.prefetch.neighbours import (
+    PARCEL,
     NeighbourSource,
     Offer,
     Snapshots,
@@ -65,13 +66,14 @@ class Prefetch:
         self.is_needed = True
 
     def run(self) -> None:
-        """Offers this host's snapshots, and fetches what it lacks."""
+        """Offers this host's snapshots and parcels, and fetches what it lacks."""
         snapshots = snapshots_in(self._memory) if self._order.hosts > 1 else {}
+        parcels = self._memory.areas(PARCEL) if self._order.hosts > 1 else {}
         try:
-            offers = exchange_offers(self._order, snapshots) if self._order.hosts > 1 else []
+            offers = exchange_offers(self._order, snapshots, parcels) if self._order.hosts > 1 else []
             self._fetch(make_plan(self._order, snapshots, offers))
         finally:
-            self.is_needed = bool(snapshots or self._cache)
+            self.is_needed = bool(snapshots or parcels or self._cache)
 
     def is_in_the_way(self) -> bool:
         """Returns whether the script needs the memory of the cache."""

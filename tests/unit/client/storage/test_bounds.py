@@ -143,7 +143,7 @@ def test_snapshots_and_parcels_of_different_sizes_arrive_and_then_the_ranks_rest
         senders = {sender: Slots(memory, sender) for sender in range(3) if receivers[sender] == rank}
         assert not copies.is_resting
         kept = []
-        outputs = SimpleNamespace(pack=lambda step: parcels[rank], keep=kept.append)
+        outputs = SimpleNamespace(pack=lambda step: parcels[rank], keep=kept.append, packing_seconds=0.0)
         assert copies.exchange(own, receivers[rank], senders, (), lambda: False, outputs)
         assert sorted(kept) == sorted(filter(None, (parcels[sender] for sender in senders)))
         for sender, slots in senders.items():
@@ -166,7 +166,7 @@ def test_a_copy_is_given_up_when_training_waits_for_a_later_one(monkeypatch):
         copies._group = dist.ProcessGroupGloo(store, rank, 2, timedelta(seconds=30))
         copies.awaited = Version(2, "", 2) if rank == 0 else None
         own = Slots(memory, rank).take(size, (), 2)
-        outputs = SimpleNamespace(pack=lambda step: b"%d" % step, keep=kept.append)
+        outputs = SimpleNamespace(pack=lambda step: b"%d" % step, keep=kept.append, packing_seconds=0.0)
         results = []
         for step in (1, 2):
             own.publish(Description(Version(step, "", 2), rank, (), {}, size, size))

@@ -209,3 +209,19 @@ def test_a_restore_takes_only_the_tensors_that_have_arrived_intact(memory):
         found = prefetched(wanted)
     assert [bytes(tensor.numpy()) for tensor in found.values()] == [b"arrived"]
     assert prefetched(wanted) == {}
+
+
+def test_a_new_host_gets_the_parcels_that_it_wants_if_it_has_the_secret(hold, memory, monkeypatch):
+    hold()
+    listener = socket.create_server(("127.0.0.1", 0))
+    port = listener.getsockname()[1]
+    store = dist.TCPStore("127.0.0.1", port, is_master=True, master_listen_fd=listener.detach())
+    monkeypatch.setenv("SEAMARK_STORE", f"127.0.0.1:{store.port}")
+    monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
+    files = bytes(range(256)) * 40_000
+    memory.area("parcel 1 0").write_header(b"of the survivor")
+    memory.area("parcel 1 1").write_header(files)
+    exchange_offers(SECOND_HOST._replace(host=0, hosts=1), {}, memory.areas(neighbours.PARCEL))
+    assert neighbours.fetch_parcels(SECOND_HOST, "parcel 1 1".__eq__) == [files]
+    monkeypatch.delenv(JOB_SECRET.name)
+    assert neighbours.fetch_parcels(SECOND_HOST, bool) == []
