@@ -6,11 +6,19 @@ The fork server loads this file by path, so it imports only the standard library
 from __future__ import annotations
 
 import contextlib
+import functools
 import os
 from collections.abc import Callable
 from typing import Any
 
-from .patching import patch_all
+from .patching import redirect, reserve
+
+
+@functools.cache
+def prepare() -> list[Any]:
+    """Reserves the functions that `keep_in_this_process` hooks. The fork server calls it before its imports."""
+    # The other functions of this family call these two.
+    return reserve([(os, "execv"), (os, "execve")])
 
 
 def keep_in_this_process(fd: int) -> None:
@@ -26,16 +34,13 @@ def keep_in_this_process(fd: int) -> None:
             if os.getpid() == pid and os.path.samestat(os.fstat(fd), file):
                 os.set_inheritable(fd, inheritable)
 
-    def wrapped(execute: Callable[..., None]) -> Callable[..., None]:
-        def with_descriptor(*args: Any, **kwargs: Any) -> None:
-            set_inheritable(True)
-            try:
-                execute(*args, **kwargs)
-            finally:
-                set_inheritable(False)
-
-        return with_descriptor
+    def with_descriptor(execute: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
+        set_inheritable(True)
+        try:
+            execute(*args, **kwargs)
+        finally:
+            set_inheritable(False)
 
     set_inheritable(False)
-    # The other functions of this family call these two.
-    patch_all([(os, name, wrapped(getattr(os, name))) for name in ("execv", "execve")])
+    for replacement in prepare():
+        redirect(replacement, with_descriptor)

@@ -11,6 +11,7 @@ import functools
 import inspect
 import sys
 import weakref
+from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from types import FunctionType, MethodType, ModuleType
@@ -19,6 +20,10 @@ from typing import Any
 Undo = Callable[[], None]
 
 _replacements = weakref.WeakValueDictionary[int, Any]()
+_holders = defaultdict[int, list[str]](list)
+"""The modules in whose globals a callable has been seen, by its id."""
+_indexed: dict[str, tuple[int, int]] = {}
+"""The id and the size of each module's namespace when it was indexed."""
 
 
 def patch(owner: Any, name: str, function: Callable[..., Any]) -> Undo:
@@ -31,8 +36,9 @@ def patch(owner: Any, name: str, function: Callable[..., Any]) -> Undo:
 
 
 def patch_all(patches: Sequence[tuple[Any, str, Callable[..., Any]]]) -> Undo:
-    """Applies `patch` to each ``(owner, name, function)``, with one search for aliases, which takes milliseconds."""
-    aliases = _aliases([(owner, name) for owner, name, _ in patches if isinstance(owner, ModuleType)])
+    """Applies `patch` to each ``(owner, name, function)``."""
+    if any(isinstance(owner, ModuleType) for owner, _, _ in patches):
+        index_modules()
     undos = []
     for owner, name, function in patches:
         original = getattr(owner, name)
@@ -42,8 +48,40 @@ def patch_all(patches: Sequence[tuple[Any, str, Callable[..., Any]]]) -> Undo:
         if isinstance(owner, type) and name not in vars(owner):
             # Under the name of the base class, pickle would find the original.
             function.__module__, function.__qualname__ = owner.__module__, f"{owner.__qualname__}.{name}"
-        undos += [_replace(*place, function) for place in [(owner, name), *aliases.get(id(original), [])]]
+        places = [(owner, name)]
+        if isinstance(owner, ModuleType):
+            places += _aliases(owner, original)
+            _holders[id(function)] = list(_holders[id(original)])
+        undos += [_replace(*place, function) for place in places]
     return functools.partial(_undo_all, undos)
+
+
+def reserve(places: Sequence[tuple[ModuleType, str]]) -> list[Any]:
+    """Patches modules' functions with replacements that only call them, and returns these for `redirect`.
+
+    A package may keep a function where no search finds it, as in a default argument. So a hook that is not ready
+    before the script's imports takes its place early.
+    """
+    patch_all([(module, name, functools.partial(getattr(module, name))) for module, name in places])
+    return [getattr(module, name) for module, name in places]
+
+
+def redirect(replacement: Any, hook: Callable[..., Any]) -> None:
+    """Makes a replacement from `reserve` call ``hook``, with the original function as its first argument."""
+    replacement.__setstate__((hook, (replacement.__wrapped__,), None, vars(replacement)))
+
+
+def index_modules() -> None:
+    """Notes the callables of the modules that are new or have grown, so that patches need not search for aliases.
+
+    The fork server calls this once for all of its workers.
+    """
+    for name, module in list(sys.modules.items()):
+        names = _globals_of(module)
+        if _indexed.get(name) != (version := (id(names), len(names))):
+            _indexed[name] = version
+            for key in map(id, filter(callable, list(names.values()))):
+                _holders[key].append(name)
 
 
 def unpatched(function: Any) -> Any:
@@ -118,21 +156,20 @@ class _Replacement(functools.partial[Any]):
         return repr(vars(self)["__wrapped__"])
 
 
-def _aliases(places: list[tuple[ModuleType, str]]) -> dict[int, list[tuple[ModuleType, str]]]:
-    """Returns the imported modules that hold the function at each place, with their names for it, by its id.
+def _aliases(owner: ModuleType, function: object) -> list[tuple[ModuleType, str]]:
+    """Returns the imported modules that hold a function of ``owner``, with their names for it."""
+    if owner not in map(sys.modules.get, _holders[id(function)]):
+        # Other code has patched this function since, and may have replaced its aliases too.
+        _indexed.clear()
+        _holders.clear()
+        index_modules()
+    modules = [sys.modules[name] for name in dict.fromkeys(_holders[id(function)]) if name in sys.modules]
+    return [(each, name) for each in modules for name, value in list(_globals_of(each).items()) if value is function]
 
-    Installed packages have too many globals to read at each restart, so only the given names are looked up in them.
-    """
-    found: dict[int, list[tuple[ModuleType, str]]] = {id(getattr(*place)): [] for place in places}
-    given = {name for _, name in places}
-    for module in list(sys.modules.values()) if places else ():
-        if issubclass(type(module), ModuleType):
-            # An ordinary attribute access would load a lazy module.
-            names = object.__getattribute__(module, "__dict__")
-            for name in given if "-packages/" in str(names.get("__file__")) else list(names):
-                if id(value := names.get(name)) in found:
-                    found[id(value)].append((module, name))
-    return found
+
+def _globals_of(module: object) -> dict[str, Any]:
+    # An ordinary attribute access would load a lazy module.
+    return object.__getattribute__(module, "__dict__") if issubclass(type(module), ModuleType) else {}
 
 
 def _undo_all(undos: list[Undo]) -> None:

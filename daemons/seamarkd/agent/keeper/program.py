@@ -21,7 +21,7 @@ from .server.connection import CannotListenError, Listener, leads_here, listen_a
 from .server.job_code import DIRECTORY, JobCode, back_up_own_copy
 from .server.launch import Launcher
 from .server.loop import Keeper
-from .shared import open_files, source_files
+from .shared import open_files, own_descriptor, source_files
 
 PR_SET_CHILD_SUBREAPER = 36
 
@@ -44,6 +44,7 @@ def keep(options: argparse.Namespace) -> Task:
     os.environ.update(code.variables(os.environ))
     source_files.SOURCE_FILES.watch_imports()
     code.read_release()
+    own_descriptor.prepare()
     preloaded = preload(filter(None, options.preload.split(",")))
     if preloaded.reason:
         log_line(f"workers are started by exec, not forked: {preloaded.reason}")

@@ -13,7 +13,7 @@ from types import ModuleType
 import numpy as np
 import pytest
 
-from seamark._base.patching import after_call, before_call, patch, patch_all
+from seamark._base.patching import after_call, before_call, patch, patch_all, redirect, reserve
 
 
 class Base:
@@ -76,6 +76,46 @@ def test_functions_of_the_same_name_are_patched_together(modules: list[ModuleTyp
     helpers.scale = lambda: None
     patch_all([(library, "scale", lambda: "first"), (helpers, "scale", lambda: "second")])
     assert (package.scale(), helpers.times(), helpers.scale()) == ("first", "first", "second")
+
+
+def test_an_alias_is_found_under_any_name_and_after_an_earlier_patch(modules: list[ModuleType]) -> None:
+    library, package, helpers = modules
+    before_call(library, "scale", print)
+    package.resize = library.scale
+    patch(library, "scale", lambda: "second")
+    assert (package.scale(), package.resize(), helpers.times()) == ("second",) * 3
+
+
+def test_the_aliases_of_another_library_s_patch_are_found(modules: list[ModuleType]) -> None:
+    library, package, _ = modules
+    before_call(library, "scale", print)
+    library.scale = package.scale = functools.partial(print)
+    patch(library, "scale", lambda: "ours")
+    assert package.scale() == "ours"
+
+
+def test_a_patch_reads_only_the_modules_that_have_changed(
+    modules: list[ModuleType], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    library, _, helpers = modules
+    before_call(library, "scale", print)
+    helpers.more = object()
+    read: list[object] = []
+    monkeypatch.setattr("builtins.callable", lambda value, plain=callable: read.append(value) or plain(value))
+    before_call(library, "scale", print)
+    monkeypatch.undo()
+    assert any(value is helpers.more for value in read)
+    assert not any(value is textwrap.shorten for value in read)
+
+
+def test_a_function_that_was_kept_after_its_reservation_gets_the_hook(modules: list[ModuleType]) -> None:
+    library, package, _ = modules
+    (replacement,) = reserve([(library, "scale")])
+    kept = library.scale
+    assert kept(1) == 2
+    redirect(replacement, lambda scale, x: scale(x) + 1)
+    assert (kept(1), package.scale(2), kept.__name__) == (3, 5, "scale")
+    assert pickle.loads(pickle.dumps(kept)) is kept
 
 
 def test_a_lazy_module_stays_unloaded(

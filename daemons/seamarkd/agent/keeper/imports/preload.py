@@ -81,6 +81,7 @@ def preload(names: Iterable[str]) -> Preloaded:
     done.reason = done.reason or flush_files()
     register_gloo()
     keep_operators_at_exit()
+    index_for_patches()
     # A worker's garbage collector does not write to frozen objects, so their memory isn't copied.
     gc.freeze()
     gc.enable()
@@ -123,6 +124,13 @@ def keep_operators_at_exit() -> None:
         for finalizer, entry in list(vars(weakref.finalize)["_registry"].items()):
             if getattr(entry.func, "__module__", None) == "torch.library":
                 finalizer.atexit = False
+
+
+def index_for_patches() -> None:
+    """Have the client index the preloaded modules, which each new worker would otherwise do for its first patch."""
+    # The job's interpreter needn't have Seamark, or this version of it.
+    with contextlib.suppress(KeyError, AttributeError):
+        sys.modules["seamark._base.patching"].index_modules()
 
 
 def use_huge_pages() -> None:
