@@ -134,13 +134,67 @@ CASES = {
         {"a": "import base_ID; base_ID.Thing.f = lambda self: 'patched'"},
         reason="it changes base_ID.Thing.f",
     ),
+    "an import that patches what the script uses only later": Case(
+        """
+        import own_ID, warnings
+        warnings.simplefilter("ignore")
+        try: import missing
+        except ImportError: pass
+        import a_ID
+        print(base_ID.Thing().f(), base_ID.MODE, own_ID.later(), warnings.formatwarning())
+        """,
+        {
+            "a": """
+            import base_ID, warnings
+            base_ID.Thing.f = base_ID.mode = warnings.formatwarning = lambda *_: 'patched'
+            base_ID.MODE = 'fast'
+            """
+        },
+        own={"own": "import base_ID\ndef later(): return base_ID.mode()"},
+        ahead="a",
+    ),
+    "an import that changes what a package has used for the script": Case(
+        "print(base_ID.mode()); import a_ID",
+        {"a": "import base_ID; base_ID.MODE = 'fast'"},
+        reason="it changes base_ID.MODE",
+    ),
+    "an import that patches what the standard library has used for the script": Case(
+        "import shlex; print(shlex.join('x')); import a_ID",
+        {"a": "import shlex; shlex.quote = lambda text: 'patched'"},
+        reason="it changes shlex.quote",
+    ),
+    "an import that wraps the script's patch": Case(
+        "setattr(base_ID, 'mode', lambda: 'script')\nimport a_ID\nprint(base_ID.mode())",
+        {"a": "import base_ID; base_ID.mode = lambda inner=base_ID.mode: inner() + '!'"},
+        reason="it changes base_ID.mode",
+    ),
+    "an import that patches what the script has copied": Case(
+        "from base_ID import *\nimport a_ID\nprint(mode())",
+        {"a": "import base_ID; base_ID.mode = lambda: 'patched'"},
+        reason="it changes base_ID.mode",
+    ),
+    "an import that patches what an earlier turn of a loop has used": Case(
+        "for turn in range(2):\n    if turn: import a_ID\n    with open(os.devnull):\n        print(base_ID.MODE)",
+        {"a": "import base_ID; base_ID.MODE = 'fast'"},
+        reason="it changes base_ID.MODE",
+    ),
+    "an import that patches after the script has run too much to follow": Case(
+        "for _ in range(6000): eval('1')\nimport a_ID",
+        {"a": "import base_ID; base_ID.MODE = 'fast'"},
+        reason="it changes base_ID.MODE",
+    ),
     "an import that picks up the script's stub": Case(
         "sys.modules['b_ID'] = os; import a_ID; print(a_ID.b_ID.__name__)",
         {"a": "import b_ID", "b": ""},
         reason="it imports b_ID, which the worker has not",
     ),
     "an import that makes a random id": Case(
-        "import a_ID", {"a": "import uuid; SESSION = uuid.uuid4().hex"}, ahead="a"
+        "import a_ID", {"a": "import uuid; SESSION = uuid.uuid4().hex; _KEY = f'span-{uuid.uuid4()}'"}, ahead="a"
+    ),
+    "an import that picks up the script's random id": Case(
+        "import uuid; base_ID.RUN = uuid.uuid4().hex; import a_ID; print(len(a_ID.RUN))",
+        {"a": "from base_ID import RUN"},
+        reason="a_ID differs from the worker's",
     ),
     "an import that fails without the script": Case(
         "import shlex; shlex.extra = 1; import a_ID",
@@ -164,7 +218,7 @@ CASES = {
         reason="the imports take more than 20 MB",
     ),
 }
-BASE = "MODE = 'slow'\nclass Thing:\n    def f(self): return 'plain'"
+BASE = "MODE = 'slow'\nRUN = ''\ndef mode(): return MODE\nclass Thing:\n    def f(self): return 'plain'"
 
 
 class Job:
@@ -447,6 +501,27 @@ WITH_TORCH = {
         ahead="a",
         env={"SEAMARK_AUTO_RESUME": "job"},
     ),
+    "a package that keeps functions with hooks": Case(
+        "import a_ID; print(a_ID.move is os.rename, a_ID.Files.look is os.stat, a_ID.kept() == (open, os.execv))",
+        {
+            "a": """
+            import os, torch
+            move = os.rename
+            class Files: look = os.stat
+            def kept(functions=(open, os.execv)): return functions
+            """
+        },
+        ahead="a",
+        env={"SEAMARK_AUTO_RESUME": "job"},
+    ),
+    "a script that compiles": Case(
+        """
+        import torch, torch._dynamo
+        print(torch.compile(lambda x: x + 1, backend="eager", fullgraph=True)(torch.ones(1)))
+        print(sys.monitoring.get_tool(5))
+        """,
+        {},
+    ),
 }
 
 
@@ -458,9 +533,11 @@ def test_scripts_with_torch_print_the_same_after_a_restart_and_no_spare_starts_c
             jobs = [Job(session, case, rank) for rank, case in enumerate(cases)]
             expected = await run_and_warm(session, jobs)
             assert expected[0].startswith("3 3 ")
+            assert expected[-2] == "True True True\n"
+            assert expected[-1] == "tensor([2.])\nNone\n"
             found = [await job.run() for job in jobs]
             assert [output for _, output in found] == expected
-            assert [ahead for ahead, _ in found[1:]] == ["base", "base", "a base"]
+            assert [ahead for ahead, _ in found[1:]] == ["base", "base", "a base", "a base", "base"]
             if torch_version.cuda:
                 assert found[0][0] == "a b base"
                 assert "import c_0x: it would start CUDA" in keeper_log(session)
@@ -499,6 +576,40 @@ def test_after_a_kill_each_rank_of_a_job_is_replaced_by_its_own_spare(
         os.kill(int((tmp_path / "pid_1").read_text()), signal.SIGKILL)
         assert run.finish(60.0) == 0, run.text()
         assert re.findall(r"ahead (\w+)", run.text()) == ["False", "False", "True", "True"]
+
+
+REAL_PACKAGES = """
+import os, signal, sys, warnings
+print("ahead", all(name in sys.modules for name in ("boto3", "lightning", "transformers.trainer")), flush=True)
+warnings.filterwarnings("ignore")
+import torch
+
+@torch.no_grad()
+def evaluate(): pass
+
+import boto3, lightning
+from transformers import Trainer
+assert boto3.compat.rename_file is os.rename
+compiled = torch.compile
+if os.environ["TORCHELASTIC_RESTART_COUNT"] == "0":
+    print("pid", os.getpid(), flush=True)
+    signal.pause()
+"""
+
+
+@pytest.mark.timeout(400)
+def test_a_spare_imports_the_packages_of_a_real_training(tmp_path: Path) -> None:
+    (script := tmp_path / "real.py").write_text(REAL_PACKAGES)
+
+    def log() -> str:
+        return "".join(Path(each).read_text() for each in glob.glob(f"{tmp_path}/**/keeper.log", recursive=True))
+
+    with standalone(tmp_path / "job", "--auto-resume", script=script, quiet=False) as run:
+        wait_for("the spare", lambda: "the spare of rank" in log() or "spares stop" in log(), 240.0)
+        assert "spares stop" not in log()
+        os.kill(int(re.findall(r"pid (\d+)", run.text())[-1]), signal.SIGKILL)
+        assert run.finish(60.0) == 0, run.text()
+        assert re.findall(r"ahead (\w+)", run.text()) == ["False", "True"]
 
 
 COMPILES = """

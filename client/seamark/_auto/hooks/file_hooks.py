@@ -31,7 +31,7 @@ from seamark._auto.record.input_files import is_data
 from seamark._auto.run.script_run import ScriptRun, current_run
 from seamark._auto.sync import disks
 from seamark._base import kept_sources
-from seamark._base.patching import patch, patch_all
+from seamark._base.patching import patch, redirect, reserve
 from seamark._base.system_calls import memfd_create
 from seamark._base.user_code import has_hooks
 from seamark._worker.activity.steps import STEPS
@@ -43,25 +43,36 @@ STATES = (".pt", ".pth", ".ckpt", ".safetensors", ".pkl", ".npz", ".tar", ".bin"
 COPIERS = ("seamark", "shutil", "tarfile", "zipfile", "tokenize", "git.", *TRACKERS)
 """Modules that read files without training on them, as for a backup of the project."""
 
-_installed: list[object] = []
+
+@functools.cache
+def prepare() -> list[tuple[Any, Callable[..., Any]]]:
+    """Reserves the functions that `install` hooks, and returns each replacement with its hook.
+
+    A spare process imports the script's packages before there is a run, and these must not keep the originals.
+    """
+    hooks: dict[tuple[Any, str], Callable[..., Any]] = {
+        (io, "open"): _open, (os, "open"): _open_descriptor, (os, "mkdir"): _make_directory, (os, "symlink"): _symlink,
+        (os, "remove"): _remove, (os, "unlink"): _remove, (os, "rmdir"): _remove, (shutil, "rmtree"): _remove,
+        (os, "rename"): _rename, (os, "replace"): _rename, (os, "link"): _link,
+        (os, "stat"): _stat, (os, "lstat"): _stat, (os, "listdir"): _list, (os, "scandir"): _scan,
+    }  # fmt: skip
+    replacements = reserve(list(hooks))
+    for supported in (os.supports_dir_fd, os.supports_fd, os.supports_follow_symlinks):
+        supported.update(new for new in replacements if new.__wrapped__ in supported)
+    os.register_at_fork(after_in_child=_disown_files)
+    return list(zip(replacements, hooks.values(), strict=True))
 
 
 def install(run: ScriptRun) -> None:
-    """Installs the file hooks. Call it before the script starts, and again whenever the run is reopened."""
-    hooks: list[tuple[Any, str, Callable[..., Any]]] = [
-        (io, "open", _open), (os, "open", _open_descriptor), (os, "mkdir", _make_directory), (os, "symlink", _symlink),
-        (os, "remove", _remove), (os, "unlink", _remove), (os, "rmdir", _remove), (shutil, "rmtree", _remove),
-        (os, "rename", _rename), (os, "replace", _rename), (os, "link", _link),
-    ]  # fmt: skip
-    if run.position.phase in REPLAY:
-        hooks += [(os, "stat", _stat), (os, "lstat", _stat), (os, "listdir", _list), (os, "scandir", _scan)]
-    if not _installed:
-        os.register_at_fork(after_in_child=lambda: disks.disown_inherited_files() if run.travel else None)
-    hooks = [each for each in hooks if each not in _installed]
-    _installed.extend(hooks)
-    patch_all([(module, name, functools.partial(hook, run, getattr(module, name))) for module, name, hook in hooks])
-    for supported in (os.supports_dir_fd, os.supports_fd, os.supports_follow_symlinks):
-        supported.update(new for module, name, _ in hooks if (new := getattr(module, name)).__wrapped__ in supported)
+    """Turns the file hooks on. Call it before the script starts, and again whenever the run is reopened."""
+    for replacement, hook in prepare():
+        if run.position.phase in REPLAY or hook not in (_stat, _list, _scan):
+            redirect(replacement, functools.partial(hook, run))
+
+
+def _disown_files() -> None:
+    if (run := current_run()) and run.travel:
+        disks.disown_inherited_files()
 
 
 def watch_saves(owner: Any, name: str, path_name: str) -> None:

@@ -58,6 +58,7 @@ def install_hooks() -> None:
     # DeepSpeed may be preloaded while torch is still hidden.
     AfterImport("deepspeed", AfterImport("torch", _watch_deepspeed).install).install()
     compiling.install()
+    file_hooks.prepare()
     loggers.install()
     native_hooks.install()
     programs.install()

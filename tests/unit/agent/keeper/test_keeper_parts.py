@@ -291,7 +291,7 @@ def test_another_function_or_public_setting_is_a_patch(
     setattr(module, name, old)
     bindings.add_new_modules()
     setattr(module, name, new)
-    assert bindings.first_change() == (f"package.{name}" if is_patch else None)
+    assert bindings.first_change({name}) == (f"package.{name}" if is_patch else None)
 
 
 @pytest.mark.parametrize(

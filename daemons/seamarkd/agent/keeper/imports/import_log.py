@@ -37,6 +37,7 @@ class Step:
         path, argv, cwd, script: `sys.path`, `sys.argv`, the working directory, and `__main__.__file__` at that time.
         statement: the `line_of` the user's import statement; empty if a call has led to the import.
         files: the `stamp` of the script, and of the user's modules that were loaded since the step before.
+        used: the names that the script has first used since the step before (`used_names`).
     """
 
     name: str
@@ -48,6 +49,7 @@ class Step:
     script: str | None
     statement: str
     files: dict[str, str]
+    used: list[str]
 
 
 class ImportLog:
@@ -99,7 +101,7 @@ class ImportLog:
         return self._memory[start : self._memory.find(b"\0", start)].split(b"\n")[:-1]
 
 
-def around_loads(watch: Callable[[ModuleSpec], AbstractContextManager[None]]) -> Callable[[], None]:
+def around_loads(watch: Callable[[ModuleSpec], AbstractContextManager[object]]) -> Callable[[], None]:
     """Wrap every subsequent module load in the context `watch(spec)`. Returns a function that removes the hook."""
     bootstrap: Any = importlib._bootstrap
     load = bootstrap._load_unlocked
@@ -175,8 +177,8 @@ def fingerprint(name: str) -> str:
             meaning = " ".join(map(type.__repr__, type.__getattribute__(value, "__mro__")))
         elif kind is str and key.islower() and any(value in members for members in sets):
             meaning = kind.__name__
-        elif kind is bool or (kind is str and not RANDOM_ID.fullmatch(value)):
-            meaning = str(value)
+        elif kind in (bool, str):
+            meaning = RANDOM_ID.sub("\0", str(value))
         elif kind in (int, float) and not key.startswith("_"):
             meaning = hex(value) if kind is int else repr(value)
         else:

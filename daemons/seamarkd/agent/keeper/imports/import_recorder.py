@@ -33,6 +33,7 @@ from .import_log import (
     stamp,
     users_files,
 )
+from .used_names import UsedNames
 
 SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2, signal.SIGALRM, signal.SIGCHLD)
 VARIABLE = "$"
@@ -56,6 +57,7 @@ class Recorder:
         self._step: Step | None = None
         self._depth = 0
         self._outputs: set[int] = set()
+        self._used = UsedNames()
         around_loads(self._watch)
 
     def _watch(self, spec: ModuleSpec) -> contextlib.AbstractContextManager[None]:
@@ -72,6 +74,8 @@ class Recorder:
                 return self
         except Exception:
             self._is_on = False
+        if not self._is_on:
+            self._used.stop()
         return contextlib.nullcontext()
 
     def __enter__(self) -> None:
@@ -89,6 +93,8 @@ class Recorder:
             self._log.status = WARM
 
     def _begin_step(self, name: str) -> Step:
+        self._used.pause()
+        script_globals = (key for module in self._users_modules for key in namespace(sys.modules.get(module)))
         self._touched |= self._changes() | self._state.keys() & {ARITHMETIC}
         self._outputs = output_descriptors()
         names = [key.removeprefix(VARIABLE) for key in self._touched if key.startswith(VARIABLE)]
@@ -103,6 +109,7 @@ class Recorder:
             script=script,
             statement=self._statement(),
             files=self._files | ({script: stamp(script)} if script else {}),
+            used=self._used.take(script_globals),
         )
 
     def _statement(self) -> str:
@@ -119,6 +126,7 @@ class Recorder:
             step.modules |= {name: fingerprint(name) for name in filter(is_complete, step.modules)}
             self._log.append(step)
             self._files = {}
+            self._used.resume()
 
     def _changes(self) -> set[str]:
         before, self._state = self._state, process_state()

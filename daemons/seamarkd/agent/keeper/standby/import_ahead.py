@@ -1,5 +1,8 @@
 """Replays a worker's recorded imports in its standby process, under the same conditions as in the worker.
 
+An import may move ahead of the script's code if neither depends on the other: the import does not pick up what the
+script has changed, and does not change what the script has used. Seamark's hooks are in place before either.
+
 An import can't be undone, so the standby process exits as soon as an import has a forbidden side effect or a different
 result than in the worker. The fork server then forks a new standby process, which stops before that import.
 """
@@ -46,6 +49,7 @@ from ..imports.import_log import (
     users_files,
 )
 from ..imports.preload import READ_LATER, READERS, has_opened_gpu, record_readers
+from ..imports.used_names import is_used
 from ..shared import job_settings, system_calls
 
 PER_START = frozenset((
@@ -118,6 +122,8 @@ class ImportsAhead:
         self._path = list(sys.path)
         self._added_to_path: list[str] = []
         self._told: set[str] = set()
+        self._used: set[str] = set()
+        """The names that the script uses before the current import."""
         self._bindings = Bindings()
         self._undo = contextlib.ExitStack()
         self._main = ModuleType("__main__")
@@ -267,6 +273,7 @@ class ImportsAhead:
         sys.path[:], sys.argv = step.path, list(step.argv)
         if step.script is not None:
             self._main.__file__ = step.script
+        self._used.update(step.used)
         self._bindings.add_new_modules()
         with record_readers(self._readers):
             for name, expected in step.modules.items():
@@ -278,7 +285,7 @@ class ImportsAhead:
             self._give_up(f"it reads {min(read)}, which {why}")
         if sys.path[: len(step.path)] != step.path:
             self._give_up("it changes the order of sys.path")
-        if patched := self._bindings.first_change():
+        if patched := self._bindings.first_change(self._used):
             self._give_up(f"it changes {patched}, which the script may use before")
         for name, expected in step.modules.items():
             if expected and fingerprint(name) != expected:
@@ -290,7 +297,7 @@ class ImportsAhead:
         after = dict(os.environ)
         self._variables |= {name: after.get(name) for name in before | after if before.get(name) != after.get(name)}
 
-    def _watch(self, spec: ModuleSpec) -> contextlib.AbstractContextManager[None]:
+    def _watch(self, spec: ModuleSpec) -> contextlib.AbstractContextManager[object]:
         """Check each module before it is loaded, exiting if it is not allowed, and throttle the CPU usage."""
         if users_files(spec) or (self._task.module and spec.name == self._task.argv[0]):
             self._give_up(f"it imports {spec.name}, which is the script's own")
@@ -303,7 +310,11 @@ class ImportsAhead:
             if self._is_needed((waited_nanoseconds() - self._waited) / 1e9):
                 os._exit(0)
             self._turn_began, self._waited = time.monotonic(), waited_nanoseconds()
-        return contextlib.nullcontext()
+        after_load = contextlib.ExitStack()
+        if is_standard(spec.name) and is_used(spec.name.rpartition(".")[2], self._used):
+            # The script may have imported this module before, which no step records.
+            after_load.callback(self._bindings.add, spec.name)
+        return after_load
 
     def _check_resources(self) -> None:
         limit = memory_limit(self._spec.env)
@@ -328,27 +339,34 @@ class Bindings:
 
     def add_new_modules(self) -> None:
         for name in sys.modules.keys() - self._seen:
-            self._seen.add(name)
-            if name.startswith(("seamark._auto.", "seamark.integrations.")):
-                # The hooks of --auto-resume complete themselves when torch is imported, and no script uses them.
-                continue
-            module = sys.modules[name]
-            if names := namespace(module):
-                self._spaces.append((name, object.__getattribute__(module, "__dict__"), names))
-            for key, value in names.items():
-                if issubclass(type(value), type) and vars(value).get("__module__") == name:
-                    self._spaces.append((f"{name}.{key}", vars(value), dict(vars(value))))
+            self.add(name)
 
-    def first_change(self) -> str | None:
-        """Return the name of a replaced function, class or public setting, or None.
+    def add(self, name: str) -> None:
+        # The hooks of --auto-resume complete themselves when torch is imported, and no script uses them.
+        if name not in sys.modules or name.startswith(("seamark._auto.", "seamark.integrations.")):
+            return
+        self._seen.add(name)
+        module = sys.modules[name]
+        if names := namespace(module):
+            self._spaces.append((name, object.__getattribute__(module, "__dict__"), names))
+        for key, value in names.items():
+            if issubclass(type(value), type) and vars(value).get("__module__") == name:
+                self._spaces.append((f"{name}.{key}", vars(value), dict(vars(value))))
+
+    def first_change(self, used: Collection[str]) -> str | None:
+        """Return the name of a replaced function, class or public setting that is among the `used` names, or None.
 
         Private values are ignored, because they are mostly caches and counters.
         """
         for label, now, old in self._spaces:
             if not all(map(operator.is_, old.values(), now.values())):
+                is_package = label in self._seen and not is_standard(label)
                 for key, value in old.items():
+                    if now.get(key) is value:
+                        continue
                     is_setting = type(value) in (bool, int, float, str) and not key.startswith("_")
-                    if now.get(key) is not value and (callable(value) or (is_setting and now.get(key) != value)):
+                    is_changed = now.get(key) != value if is_setting else callable(value)
+                    if is_changed and is_used(key, used, is_global_of_package=is_package):
                         return f"{label}.{key}"
                 old.clear()
                 old.update(now)
