@@ -4,6 +4,7 @@ import contextlib
 import os
 import re
 import signal
+from collections import Counter
 
 import pytest
 
@@ -82,7 +83,7 @@ def test_the_loss_of_all_hosts_in_each_ones_share_of_a_write(copies, tmp_path, m
 
 
 @pytest.mark.parametrize("copies", [0.5, 2.2])
-def test_a_host_downloads_each_chunk_once(copies, s3, bucket, marks, plain, monkeypatch):  # noqa: F811
+def test_the_ranks_of_a_host_download_each_chunk_once(copies, s3, bucket, marks, plain, monkeypatch):  # noqa: F811
     set_room(monkeypatch, copies, ranks=2)
     with Machine(bucket, script=(SCRIPT,)) as machine:
         machine.wait(lambda: machine.steps() and saved_steps(bucket))
@@ -90,7 +91,10 @@ def test_a_host_downloads_each_chunk_once(copies, s3, bucket, marks, plain, monk
     with Machine(bucket, script=(SCRIPT,)) as machine:
         assert machine.wait(machine.steps)[0] > 0
         chunks = [path for method, path in s3.requests if method == "GET" and re.search(r"share.*/\d{6}$", path)]
-        assert len(chunks) == len(set(chunks)) >= 4
+        assert len(set(chunks)) >= 4
+        # With room for a copy, the restore may interrupt a prefetch, and download its last chunks again.
+        assert max(Counter(chunks).values()) <= (1 if copies < 1 else 2)
         heads = [path for method, path in s3.requests if method == "GET" and re.search(r"share.*(header|json)$", path)]
-        assert len(heads) == len(set(heads)) >= 4
+        assert len(set(heads)) >= 4
+        assert max(Counter(heads).values()) <= 2, "once for the prefetch, and once for all ranks"
         assert machine.finish() == plain

@@ -66,7 +66,11 @@ class Ending:
         """Makes ``os._exit(0)``, which skips the end of the run, wait for the final checkpoints that have begun."""
         if not self._holds_exit:
             self._holds_exit = True
-            before_call(os, "_exit", lambda status: status or self.wait_for_writes())
+            before_call(os, "_exit", self._wait_unless_failed)
+
+    def _wait_unless_failed(self, status: int) -> None:
+        if status == 0:
+            self.wait_for_writes()
 
     def store_own_part(self, run: str, record: RunRecord, travel: Travel | None) -> None:
         """Stores this rank's final state, and the outputs of its host if it is the last rank there."""

@@ -32,13 +32,13 @@ from seamark._storage.prefetch.neighbours import (
     snapshots_in,
 )
 from seamark._storage.prefetch.order import MEMORY_IN_PROGRAM, PrefetchOrder
-from seamark._storage.prefetch.sources import THREADS, Plan, Source, plan_for, stored_sources
+from seamark._storage.prefetch.sources import THREADS, Plan, SnapshotSource, plan_for, stored_sources
 from seamark._worker.host.host_memory import HostMemory
 
 
 def make_plan(order: PrefetchOrder, snapshots: Snapshots, offers: Sequence[Offer]) -> Plan:
     """Guesses the state as the restore chooses it, from memory or else from storage, and plans what this host lacks."""
-    sources: Sequence[Source] = []
+    sources: Sequence[SnapshotSource] = []
     present = set[Content]()
     if version := newest_version(offers):
         if all((version, rank) in snapshots for rank in order.ranks_among(version.ranks)):
@@ -93,7 +93,7 @@ class Prefetch:
                 threads.submit(_copy, source, offsets, cache)
 
 
-def _copy(source: Source, offsets: Mapping[Content, int], cache: Cache) -> None:
+def _copy(source: SnapshotSource, offsets: Mapping[Content, int], cache: Cache) -> None:
     for content in sorted(offsets, key=offsets.__getitem__):
         source.read(offsets[content], cache.place_of(content))
         cache.mark(content)

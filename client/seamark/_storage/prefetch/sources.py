@@ -26,7 +26,7 @@ WINDOW_SECONDS = 2.0
 """How long a batch of chunks should take to download. The restore loses the batch that it interrupts."""
 
 
-class Source(Protocol):
+class SnapshotSource(Protocol):
     """One rank's snapshot, or a part of it. Its methods may raise an OSError or ``DamagedObject``.
 
     Attributes:
@@ -43,11 +43,11 @@ class Source(Protocol):
         """Reads a range of the snapshot's data. The offsets of successive calls ascend."""
 
 
-Plan = dict[Source, dict[Content, int]]
+Plan = dict[SnapshotSource, dict[Content, int]]
 """The tensors to read from each source, with their offsets."""
 
 
-def plan_for(ranks: Container[int], sources: Sequence[Source], present: Collection[Content]) -> Plan:
+def plan_for(ranks: Container[int], sources: Sequence[SnapshotSource], present: Collection[Content]) -> Plan:
     """Returns where to read the tensors of ``ranks`` that are not ``present``. Earlier sources are preferred."""
     own = dict(_described([source for source in sources if source.rank in ranks]))
     entries = (entry for description in own.values() for entry in description.entries.values())
@@ -64,7 +64,7 @@ def plan_for(ranks: Container[int], sources: Sequence[Source], present: Collecti
     return plan
 
 
-def _described(sources: Sequence[Source]) -> Iterator[tuple[Source, Description]]:
+def _described(sources: Sequence[SnapshotSource]) -> Iterator[tuple[SnapshotSource, Description]]:
     for batch in itertools.batched(sources, THREADS):
         with ThreadPoolExecutor(THREADS) as threads:
             descriptions = list(threads.map(lambda source: source.describe(), batch))
@@ -128,7 +128,7 @@ class ObjectSource:
         return self._archive.open(self._upload)
 
 
-def stored_sources(directory: str, step: int | None) -> Sequence[Source]:
+def stored_sources(directory: str, step: int | None) -> Sequence[SnapshotSource]:
     """Returns the files of the newest checkpoint that has a file of each rank. With ``step``, only that one counts."""
     # An outage is for the ranks to report.
     store = store_at(directory, patience=0.0)
@@ -139,12 +139,12 @@ def stored_sources(directory: str, step: int | None) -> Sequence[Source]:
     return []
 
 
-def _in_store(archive: Archive) -> Iterator[tuple[int, Sequence[Source]]]:
+def _in_store(archive: Archive) -> Iterator[tuple[int, Sequence[SnapshotSource]]]:
     for save in saves.grouped(archive.published()):
         yield save[0].step, [ObjectSource(archive, upload) for upload in save if upload.is_of_rank]
 
 
-def _in_folders(directory: Path) -> Iterator[tuple[int, Sequence[Source]]]:
+def _in_folders(directory: Path) -> Iterator[tuple[int, Sequence[SnapshotSource]]]:
     folders = snapshot_files.folders_in(directory)
     for folder in sorted(folders, key=folders.__getitem__, reverse=True):
         paths = snapshot_files.files_in(folder)
