@@ -216,8 +216,8 @@ def main(
         races.append({"commit": run.version} | race)
         run.keep(records)
 
-    # Go would otherwise let the storage server grow to several GB.
-    os.environ.setdefault("GOMEMLIMIT", "1GiB")
+    # By default, Go lets the storage server take twice the memory that it needs.
+    os.environ.setdefault("GOGC", "30")
     with run.measuring(), options.work_directory(work_dir) as work, seaweedfs() as port:
         right = run_race(reference(conditions, plan["steps"]), work / "reference", port, threading.Event(), print)
         if "error" in right:

@@ -35,7 +35,7 @@ class Measured(NamedTuple):
     Attributes:
         step: the seconds of a step without a stall.
         stall: the seconds that a copy of the state adds to it.
-        steps_per_stall: how often that was in the races.
+        steps_per_stall: the steps from one stall to the next, in the races.
         write, copy: the seconds of a checkpoint, and of a copy to the other host; 0 if there was none.
         faults: the outcomes by kind.
     """

@@ -56,8 +56,8 @@ def measured(races: Sequence[Record]) -> Measured:
 
     return Measured(
         step=fmean(map(rules.usual_step, steps)),
-        stall=fmean(stalls) if stalls else 0.0,
-        steps_per_stall=sum(map(len, steps)) / max(1, len(stalls)),
+        stall=fmean(stall.seconds for stall in stalls) if stalls else 0.0,
+        steps_per_stall=fmean(stall.distance for stall in stalls) if stalls else 0.0,
         write=mean_seconds("writes"),
         copy=mean_seconds("copies"),
         faults=faults,
@@ -97,8 +97,8 @@ def saves_table(systems: Mapping[str, Measured]) -> str:
     """Returns what the saves between the faults have cost."""
     cells: dict[str, Callable[[Measured], str]] = {
         "a step": lambda system: f"{system.step:.3f} s",
-        "the stall of a copy": lambda system: f"{system.stall:.2f} s",
-        "steps per stall": lambda system: f"{system.steps_per_stall:.0f}",
+        "the stall of a copy": lambda system: f"{system.stall:.2f} s" if system.stall else "",
+        "steps between two stalls": lambda system: f"{system.steps_per_stall:.0f}" if system.stall else "",
         "the write of a checkpoint": lambda system: f"{system.write:.0f} s" if system.write else "",
         "a copy to the other host": lambda system: f"{system.copy:.0f} s" if system.copy else "",
     }
@@ -125,8 +125,9 @@ def long_run_table(systems: Mapping[str, Measured]) -> str:
 
 
 def _is_complete(systems: Mapping[str, Measured]) -> bool:
-    """Returns whether both systems have had all their faults."""
-    return len(systems) == len(SYSTEMS) and len(systems["seamark"].faults) == len(TITLES)
+    """Returns whether both systems have had all their faults, and a stall between them."""
+    has_stalls = all(name in systems and systems[name].stall > 0 for name in SYSTEMS)
+    return has_stalls and len(systems["seamark"].faults) == len(TITLES)
 
 
 def summary_table(by_write: Mapping[float, Mapping[str, Measured]]) -> str:

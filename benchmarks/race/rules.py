@@ -21,6 +21,8 @@ WHOLE = 0.9
 """The fraction of a host's state from which on so many bytes count as a transfer of it."""
 IDLE_SHARE, IDLE_SECONDS = 0.1, 1.5
 """A transfer has ended when its way has carried less than this share of its rate for so long."""
+LONGEST_GAP = 5.0
+"""The seconds after which less than a whole state, such as Seamark's probe of the storage, is forgotten."""
 
 
 class Conditions(NamedTuple):
@@ -95,17 +97,17 @@ class Transfers:
         self._read_at = now
         self._count = count
         self._moved = 0
-        self._busy = Span(now, -math.inf)
+        self._busy = Span(now, now)
 
     def add(self, now: float, count: int) -> None:
         """Takes the next reading."""
         if count - self._count >= self._least_rate * (now - self._read_at):
-            was_idle = self._read_at - self._busy.ended >= IDLE_SECONDS
-            is_new = was_idle and self._moved < (1 - WHOLE) * self._size
-            self._busy = Span(self._read_at if is_new else self._busy.began, now)
+            self._busy = Span(self._busy.began if self._moved else self._read_at, now)
             self._moved += count - self._count
         elif now - self._busy.ended >= IDLE_SECONDS and self._moved >= WHOLE * self._size:
             self._finished.append(self._busy)
+            self._moved = 0
+        elif now - self._busy.ended >= LONGEST_GAP:
             self._moved = 0
         self._read_at = now
         self._count = count
@@ -151,20 +153,33 @@ class Outcome(NamedTuple):
     is_saved: bool
 
 
+def _by_start(steps: Sequence[RaceStep]) -> list[list[RaceStep]]:
+    return [list(group) for _, group in itertools.groupby(steps, key=lambda step: step.start)]
+
+
 def usual_step(steps: Sequence[RaceStep]) -> float:
     """Returns the mean time of a step without a stall."""
-    return fmean(_durations(steps, has_stall=False))
+    pairs = (pair for start in _by_start(steps) for pair in itertools.pairwise(start))
+    return fmean(now.ended - last.ended for last, now in pairs if not now.has_stall)
 
 
-def stalls(steps: Sequence[RaceStep]) -> list[float]:
-    """Returns the time that each copy of the state has added to its step."""
+class Stall(NamedTuple):
+    """The seconds that a copy of the state has added to its step, and the steps since the copy before."""
+
+    seconds: float
+    distance: int
+
+
+def stalls(steps: Sequence[RaceStep]) -> list[Stall]:
+    """Returns the stalls after the first steps of each start, in which both systems still make their buffers."""
     usual = usual_step(steps)
-    return [seconds - usual for seconds in _durations(steps, has_stall=True)]
-
-
-def _durations(steps: Sequence[RaceStep], *, has_stall: bool) -> list[float]:
-    pairs = itertools.pairwise(steps)
-    return [now.ended - last.ended for last, now in pairs if now.start == last.start and now.has_stall == has_stall]
+    found = []
+    for start in _by_start(steps):
+        stalled = [index for index, step in enumerate(start) if step.has_stall]
+        for before, index in itertools.pairwise([0, *stalled]):
+            if index >= SETTLING:
+                found.append(Stall(start[index].ended - start[index - 1].ended - usual, index - before))
+    return found
 
 
 def outcomes(steps: Sequence[RaceStep], faults: Sequence[Mapping[str, object]]) -> dict[str, Outcome]:
@@ -173,7 +188,7 @@ def outcomes(steps: Sequence[RaceStep], faults: Sequence[Mapping[str, object]]) 
     Raises:
         ValueError: a restart had no fault, or began the training anew.
     """
-    starts = [list(group) for _, group in itertools.groupby(steps, key=lambda step: step.start)]
+    starts = _by_start(steps)
     if len(starts) != len(faults) + 1:
         raise ValueError(f"{len(starts) - 1} restarts for {len(faults)} faults")
     usual = usual_step(steps)

@@ -58,11 +58,11 @@ def test_a_fault_comes_at_its_phase_after_a_complete_save(
     [
         ([0, 0, *[100] * 10, 0, 0, 0, *[100] * 10, 0, 0], [Span(2, 12), Span(15, 25)]),
         ([*[100] * 5, 0, 0, 0, *[100] * 5, 0, 0], [Span(0, 13)]),
-        ([*[100] * 5, *[0] * 10], []),
+        ([*[100] * 5, *[0] * 10, *[100] * 10, 0, 0], [Span(15, 25)]),
         ([5] * 300, []),
         ([100] * 20, []),
     ],
-    ids=["two", "with a gap", "cut off", "small messages", "under way"],
+    ids=["two", "with a gap", "after a probe", "small messages", "under way"],
 )
 def test_a_transfer_has_the_whole_state_and_has_ended(rates: list[int], expected: list[Span]) -> None:
     found: list[Span] = []
