@@ -18,6 +18,7 @@ from seamark._auto.files.aside import Aside
 from seamark._auto.files.journal import NO_OUTPUT, Journal, outermost
 from seamark._auto.record.events import Event, RunRecord, Writing, only
 from seamark._auto.record.names import DIRECTORY, checksum
+from seamark._auto.record.stored_records import has_peers
 from seamark._base import files
 from seamark._checkpoint_files.saving import writing
 
@@ -37,7 +38,8 @@ class HeldFiles:
         self._folder = os.path.join(working, f"{DIRECTORY}.held-{checksum(os.path.basename(run)):08x}")
         with contextlib.suppress(OSError):
             if os.stat(run).st_dev == os.stat(working).st_dev:
-                self._folder = os.path.join(run, "held")
+                # Hosts with working directories of their own have different files under the same names.
+                self._folder = os.path.join(run, f"held-{os.stat(working).st_ino}" if has_peers() else "held")
 
     @property
     def exists(self) -> bool:
