@@ -12,7 +12,7 @@ from seamark._auto.sync.choice import last_step_with_files
 from seamark._auto.sync.ledger import Ledger, Mark
 from seamark._auto.sync.of_run import knowledge_in
 from seamark._auto.sync.order import OutputOrder
-from seamark._auto.sync.packing import Packer
+from seamark._auto.sync.packing import ParcelPacker
 from seamark._auto.sync.parcels import newest_parcels
 from seamark._auto.sync.whereabouts import FileWhereabouts
 from seamark._objects.mount import Mount
@@ -31,7 +31,7 @@ class TravellingHost:
         self.memory = HostMemory.private()
         self.ledger = Ledger(self.memory, 1)
         self.sender = sending.Sender(self.memory)
-        self.packer = Packer(self.memory)
+        self.packer = ParcelPacker(self.memory)
         roots = {".": str(home), **(moved or {})}
         self.record = RunRecord(roots, "", self.memory, "record")
         self.record.places.append(str(run))

@@ -124,7 +124,8 @@ class Arrival:
             wanted = saved_states.wanted_moment(states)
             newest = wanted or max(saved, default=choice.START)
             needs_parcels = (bool(before) or not has_stayed) and not wanted and not has_ended
-            parcels = [each for each in (find_parcels() if needs_parcels else ()) if each.name.moment >= newest]
+            found = find_parcels() if needs_parcels else ()
+            parcels = [each for each in found if not _is_superseded(each, names.get(each.host, []), saved)]
             saved |= {parcel.name.moment for parcel in parcels}
             for other, name in self._keep_parcels(parcels).items():
                 names.setdefault(other, []).append(name)
@@ -448,6 +449,11 @@ class Arrival:
                 f"the run's files in {listed(restored.waiting)} are not restored until the script writes there. If it "
                 "reads them first, name that directory with --include-output"
             )
+
+
+def _is_superseded(parcel: Parcel, names: Iterable[ListName], saved: Collection[Moment]) -> bool:
+    """Whether a parcel's host has the list of a later checkpoint. A survivor may have begun one that lacks it."""
+    return any(name.moment > parcel.name.moment and name.moment in saved for name in names)
 
 
 def _is_plain(path: str) -> bool:

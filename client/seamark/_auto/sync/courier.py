@@ -25,7 +25,7 @@ from seamark._auto.record.events import read_events
 from seamark._auto.sync import disks, lists
 from seamark._auto.sync.compile_cache import CompileCache
 from seamark._auto.sync.order import OutputOrder
-from seamark._auto.sync.packing import Packer
+from seamark._auto.sync.packing import ParcelPacker
 from seamark._auto.sync.parcels import KeptParcels, name_for, newest_parcels, with_whole_record
 from seamark._auto.sync.sending import Sender
 from seamark._base.exceptions import RestartAbort
@@ -79,7 +79,7 @@ def send(sender: Sender, order: OutputOrder, step: int, *, hurries: bool) -> tup
         return str(error), []
 
 
-def _pack(packer: Packer, memory: HostMemory, order: OutputOrder, step: int) -> str:
+def _pack(packer: ParcelPacker, memory: HostMemory, order: OutputOrder, step: int) -> str:
     """Leaves the host's parcel for the copy of ``step`` in its memory. Returns the error or an empty string."""
     try:
         KeptParcels(memory, order.number).offer(order.host, packer.pack(order, step).encode())
@@ -117,7 +117,7 @@ def main() -> None:
 
     threading.Thread(target=read_requests, daemon=True).start()
     sender = Sender(memory)
-    packer = Packer(memory)
+    packer = ParcelPacker(memory)
     while True:
         task, fields, step = json.loads(requests.get())
         order = msgspec.convert(fields, OutputOrder)

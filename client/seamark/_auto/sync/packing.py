@@ -9,7 +9,7 @@ from seamark._auto.sync import lists
 from seamark._auto.sync.ledger import Ledger
 from seamark._auto.sync.order import OutputOrder
 from seamark._auto.sync.parcels import Parcel, name_for
-from seamark._auto.sync.sending import Collector
+from seamark._auto.sync.sending import OutputCollector
 from seamark._auto.sync.survey import Survey
 from seamark._base.shortening import size_in_words
 from seamark._objects.store import StoreError
@@ -19,7 +19,7 @@ LARGEST_PARCEL = 32 << 20
 """The most bytes of contents that travel with a copy."""
 
 
-class Packer(Collector):
+class ParcelPacker(OutputCollector):
     """Packs one host's outputs. It remembers the run's record, so use one object for all copies.
 
     A copy must not wait for an upload. So this class takes no lock, changes nothing in the ledger, and takes the last

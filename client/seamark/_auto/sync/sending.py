@@ -52,7 +52,7 @@ def _is_denied(path: str) -> bool:
     return False
 
 
-class Collector(abc.ABC):
+class OutputCollector(abc.ABC):
     """Reads the outputs that have changed on one host, and lists all. A subclass says where their chunks go."""
 
     _order: OutputOrder
@@ -286,7 +286,7 @@ class Collector(abc.ABC):
         return stamps
 
 
-class Sender(Collector):
+class Sender(OutputCollector):
     """Sends one host's outputs. It remembers which chunks are stored, so use one object for all checkpoints."""
 
     def __init__(self, memory: HostMemory) -> None:

@@ -55,7 +55,7 @@ def start_prefetch(order: PrefetchOrder, memory: HostMemory) -> None:
         if area.read_header()[1:] == order.encode():
             return
         area.write_header(HOLDS + order.encode())
-        command = [sys.executable, "-P", "-m", f"{__package__}.program", order.encode(), str(os.getpid())]
+        command = [sys.executable, "-P", "-m", f"{__package__}.program", order.encode().decode(), str(os.getpid())]
         # The shell exits at once, so the script has no child that its os.wait() could find.
         shell = os.posix_spawn(
             "/bin/sh",

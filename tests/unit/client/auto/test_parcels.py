@@ -134,6 +134,14 @@ def test_a_stored_parcel_does_not_replace_the_list_of_a_host_that_was_only_slow(
     assert machine("new").resume(1).files() == slow.files()
 
 
+def test_a_later_state_without_the_files_of_the_host_does_not_hide_its_parcel(machine):
+    lost = machine("lost")
+    lost.append("loss.csv", b"1\n")
+    parcel = lost.copy(1)
+    lost.save_state(3)
+    assert machine("new").arrive(parcels=[parcel]) == 1
+
+
 def test_a_newer_checkpoint_is_taken_in_place_of_a_parcel(machine):
     lost = machine("lost")
     lost.append("loss.csv", b"1\n")
