@@ -527,7 +527,7 @@ WITH_TORCH = {
 
 def test_scripts_with_torch_print_the_same_after_a_restart_and_no_spare_starts_cuda(directory: Path) -> None:
     async def scenario() -> None:
-        async with keeper_with_site(directory, "numpy.random", "torch") as session:
+        async with keeper_with_site(directory, "numpy.random", "torch", "torch._dynamo") as session:
             # An ordinary exit frees torch, which takes long.
             cases = [replace(case, script=dedent(case.script) + "\nos._exit(0)") for case in WITH_TORCH.values()]
             jobs = [Job(session, case, rank) for rank, case in enumerate(cases)]

@@ -81,7 +81,7 @@ class UsedNames:
                 self._started.append((code, module))
                 names = _names_before(code, unfinished[code])
             else:
-                names = (code.co_name, *code.co_names, *code.co_consts)
+                names = [code.co_name, *code.co_names, *code.co_consts]
             is_indirect = is_standard(str(module)) or str(module).partition(".")[0] in source_files.SEAMARK
             prefix = INDIRECT if is_indirect else ""
             # A string may be an argument of getattr, or a dotted path as in mock.patch.

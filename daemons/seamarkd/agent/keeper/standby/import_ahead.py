@@ -48,7 +48,7 @@ from ..imports.import_log import (
     stamp,
     users_files,
 )
-from ..imports.preload import READ_LATER, READERS, has_opened_gpu, record_readers
+from ..imports.preload import READ_LATER, READERS, has_opened_gpu, index_for_patches, record_readers
 from ..imports.used_names import is_used
 from ..shared import job_settings, system_calls
 
@@ -223,6 +223,7 @@ class ImportsAhead:
         except BaseException as error:
             self._give_up(f"it failed with {type(error).__name__}: {error}")
         self._bindings = Bindings()
+        index_for_patches()
         # Otherwise the worker's first full collection would go through all these objects.
         gc.freeze()
         self._log.status = WARM

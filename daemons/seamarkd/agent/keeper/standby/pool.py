@@ -22,6 +22,7 @@ from ..children.child_process import ChildSpec, ForkedChild, fork
 from ..children.worker import Worker
 from ..imports.first_import import rehearse_import
 from ..imports.import_log import BLANK, IMPORTING, WARM, ImportLog, Step
+from ..imports.preload import index_for_patches
 from .import_ahead import ImportsAhead, memory_limit
 
 # How long the keeper may wait for a standby process, while it serves nothing else.
@@ -221,6 +222,8 @@ def stand_by(sock: socket.socket, ahead: ImportsAhead) -> ChildSpec:
     """Wait for what the standby process has to run. The process ends if the fork server closes the socket."""
     show_command_line(["seamark-spare"])
     rehearse_import()
+    # This touches each module, so that the worker's first patch causes no page faults.
+    index_for_patches()
     ahead.run()
     head, fds, _, _ = socket.recv_fds(sock, LENGTH.size, 3, socket.MSG_CMSG_CLOEXEC)
     if len(head) < LENGTH.size:
