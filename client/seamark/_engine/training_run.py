@@ -7,11 +7,13 @@ from __future__ import annotations
 
 import contextlib
 import math
+import os
 import time
 import weakref
 from collections.abc import Callable, Iterator
 from typing import Any, NoReturn
 
+from seamark._base.environment import ALONE
 from seamark._base.exceptions import RestartAbort
 from seamark._base.job_settings import (
     ACCEPT_DIFFERENCE,
@@ -33,6 +35,7 @@ from seamark._storage.disk.formats import Format, choose_format
 from seamark._storage.interface import OutputSender
 from seamark._storage.last_save_outputs import order_outputs
 from seamark._storage.memory.budget import Concession
+from seamark._storage.memory.hand_over import is_on_staying_hosts
 from seamark._storage.memory.index import SnapshotView
 from seamark._storage.memory.retention import Vote
 from seamark._torch.background import EXIT_PATIENCE, Background
@@ -42,6 +45,7 @@ from seamark._worker.calls.call import Call
 from seamark._worker.calls.running_calls import watched
 from seamark._worker.connection.notices import tell_user
 from seamark._worker.errors.hook_errors import has_failed
+from seamark._worker.host.host_memory import ON_OTHER_HOSTS
 from seamark._worker.stops.preemption import has_sigterm
 from seamark._worker.user_stops import is_job_interrupted, note_debugger_quit
 
@@ -70,6 +74,8 @@ class TrainingRun(ResumableRun):
         """The thread of the votes, after `release_state`."""
         self._has_announced = False
         self._saves_soon = False
+        self._owes_checkpoint = False
+        """Whether the job's hosts have changed, and their restart may have cut off an emergency checkpoint."""
         self.script = ScriptSide()
         self.conclude_check: weakref.WeakMethod[Callable[[], None]] | None = None
         self._descent: Descent | None = None
@@ -86,6 +92,10 @@ class TrainingRun(ResumableRun):
         super().open(directory, entry)
 
     def _choose_state(self, newest: Found | None, state: LoopState, loaded_step: int) -> Found | None:
+        if newest and newest.is_snapshot and newest.source != "disk":
+            self._owes_checkpoint = not on_all_ranks(
+                newest.source == "memory" and newest.snapshot_ranks == world_size()
+            )
         if newest and (earlier := self._go_back_for_edit(newest, state, loaded_step)):
             newest = earlier
             self._newest_step = earlier.step
@@ -170,6 +180,8 @@ class TrainingRun(ResumableRun):
         with watched(self.call):
             state.begin_loop()
             self.training.mark(self.step, has_ended=False)
+            if self.training.memory:
+                self.training.memory.set_flag(ON_OTHER_HOSTS, False)
             has_got_sigterm()
             yield
 
@@ -299,13 +311,15 @@ class TrainingRun(ResumableRun):
     def stop(self, state: TrackedState, *, has_next_step: bool = False) -> None:
         """Snapshots and checkpoints a state that has passed `check`, then exits if this rank received SIGTERM.
 
-        With ``has_next_step``, it may set `probe` instead of exiting.
+        With ``has_next_step``, it may set `probe` instead of exiting, and leave the state to the hosts that stay.
         """
         state.failures = self._pacing.failures = self._pacing.failures._replace(is_stopped=True)
         self._secure(state)
         if self._disk:
             self._disk.cancel()
         error = self._leave_to_last_save(state)
+        if error is None and has_next_step:
+            error = self._leave_to_other_hosts(state)
         if error is None:
             if self._disk:
                 self._disk.let_last_save_pass()
@@ -346,6 +360,27 @@ class TrainingRun(ResumableRun):
         # The write that was cancelled may have had the last free slot.
         self._secure(state)
         return self._disk.leave_to_last_save(self.step) if on_all_ranks(bool(self._memory.view(self.step))) else None
+
+    def _leave_to_other_hosts(self, state: TrackedState) -> str | None:
+        """Leaves the state in the memory of the hosts that stay, so that no rank waits for a checkpoint.
+
+        Returns:
+            Why the files of this step are not stored, or an empty text. None if the ranks have to write the state.
+        """
+        memory = self.training.memory
+        if not (self._disk and on_all_ranks(self._hands_over() and ALONE not in os.environ) and memory):
+            return None
+        # The write that was cancelled may have had the last free slot.
+        self._secure(state)
+        version = self._memory.kept.confirmed
+        if version is None or version.step != self.step:
+            return None
+        if not is_on_staying_hosts(memory, version, leaves=has_sigterm()):
+            return None
+        error = self._disk.send_last_outputs(self.step)
+        if has_sigterm() and not error:
+            memory.set_flag(ON_OTHER_HOSTS)
+        return error
 
     def keep_until_exit(self, state: TrackedState) -> None:
         """Keeps the final state in host memory only, if possible, instead of writing a checkpoint.
@@ -431,6 +466,8 @@ class TrainingRun(ResumableRun):
     def _is_checkpoint_due(self) -> bool:
         if self._disk is None or self._schedule is None:
             return False
+        if self._owes_checkpoint and self.saved_step == self.first_step:
+            return True
         if self._memory.wants_checkpoint and self._pacing.host_plan.save_every < math.inf:
             return True
         interval = self._save_interval()

@@ -129,6 +129,73 @@ def test_a_preempted_master_costs_one_pod_and_no_step(scheduler):
     assert all(", 2 restarts" in pod.text.splitlines()[-1] for pod in pods.values())
 
 
+@contextlib.contextmanager
+def stalled_states(proxy):
+    """No upload of a state ends within the block. Yields the list of those that have begun."""
+    begun, is_over = [], threading.Event()
+
+    def stall(method, path):
+        if method == "PUT" and re.search(r"/chunks/(step|snapshot)_", path):
+            begun.append(path)
+            is_over.wait()
+
+    proxy.fault = stall
+    try:
+        yield begun
+    finally:
+        is_over.set()
+
+
+@pytest.mark.parametrize("hosts", [2, 3])
+def test_a_pod_with_a_notice_hands_its_state_over_and_nobody_waits_for_storage(scheduler, hosts):
+    """The replacement starts at once, as in Kubernetes, and the old pod has more time than the test."""
+    scheduler.every = "3600"
+    scheduler.env |= {"PET_NNODES": str(hosts), "SEAMARK_SAVE_TIMEOUT": "3600"}
+    master = scheduler.start(*range(hosts))
+    old = scheduler.pods[1]
+    with stalled_states(scheduler.proxy) as uploads:
+        master.train(15)
+        old.job.terminate()
+        new = scheduler.start(1)
+        first = new.wait(new.steps)[0]
+        assert old.job.wait(90) == 143, old.text
+        assert first == old.steps()[-1] + 1
+        assert uploads
+    master.wait(lambda: any(saved.step >= first for saved in saved_steps(BUCKET)))
+    assert scheduler.finish() == result_in(torchrun(SCRIPT, ranks=hosts))
+
+
+def test_a_state_that_was_handed_over_is_saved_before_the_other_pod_is_lost_too(scheduler):
+    scheduler.env["PET_NNODES"] = "2"
+    master = scheduler.start(0, 1)
+    old = scheduler.pods[1]
+    with stalled_states(scheduler.proxy):
+        master.train(15)
+        old.job.terminate()
+        master.wait(lambda: "missing node-1" in master.text.rpartition("STEP")[2])
+        last = old.steps()[-1]
+        scheduler.lose(1)
+    master.wait(lambda: saved_steps(BUCKET))
+    scheduler.lose(0)
+    master = scheduler.start(0, 1)
+    assert scheduler.finish() == result_in(torchrun(SCRIPT))
+    assert master.steps()[0] == last + 1
+
+
+def test_a_lost_pod_is_replaced_from_memory_while_the_other_one_still_saves(scheduler):
+    scheduler.every = "3600"
+    scheduler.env["PET_NNODES"] = "2"
+    master = scheduler.start(0, 1)
+    with stalled_states(scheduler.proxy) as uploads:
+        master.train(15)
+        scheduler.lose(1)
+        master.wait(lambda: uploads and "missing node-1" in master.text.rpartition("STEP")[2])
+        new = scheduler.start(1)
+        check_resumed(new)
+    master.wait(lambda: any(saved.step >= new.steps()[0] for saved in saved_steps(BUCKET)))
+    assert scheduler.finish() == result_in(torchrun(SCRIPT))
+
+
 @pytest.mark.parametrize("lost", [1, 0])
 def test_a_pod_that_waits_for_a_lost_one_saves_before_it_is_lost_too(scheduler, lost):
     scheduler.env["PET_NNODES"] = "2"
