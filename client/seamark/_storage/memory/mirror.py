@@ -24,7 +24,7 @@ from seamark._storage.memory.slots import Slots, SnapshotSlot
 from seamark._torch.collectives import begin_sending, receive_bytes
 from seamark._torch.group import group_for, on_all_ranks
 
-SNAPSHOT, ANSWER = range(2)
+SNAPSHOT, ANSWER, GOES_ON = range(3)
 """The tags of the messages. Two ranks may send their snapshots to each other."""
 
 PIECE_BYTES = 2 << 20
@@ -147,21 +147,21 @@ class Mirror:
                 # A piece's time includes the pauses of other ranks, so with a factor of 1 they would never shrink.
                 time.sleep(min((time.monotonic() - last) / 2, LONGEST_PAUSE))
             last = time.monotonic()
-            # Each rank offers its piece before it waits for one, so a ring of ranks can't block itself.
-            messages = []
-            if number < len(outgoing) and self.awaited in (None, version):
-                messages = [_numbers(True), outgoing[number]]
-            elif number < len(outgoing):
-                messages = [_numbers(False)]
-                outgoing = []
-            under_way = [group.send([message], receiver, SNAPSHOT) for message in messages]
-            for sender in [each for each in sorted(senders) if number < len(buffers[each])]:
-                if _receive(group, _numbers(0), sender):
-                    _receive(group, buffers[sender][number], sender)
-                else:
-                    senders.remove(sender)
+            # Gloo sends only what the receiver has asked for, through the same connection. So a rank asks first.
+            # Behind its own piece, the request would let the two directions take turns.
+            goes_on = {sender: _numbers(0) for sender in senders if number < len(buffers[sender])}
+            under_way = []
+            for sender, flag in goes_on.items():
+                under_way.append(group.recv([flag], sender, GOES_ON))
+                under_way.append(group.recv([buffers[sender][number]], sender, SNAPSHOT))
+            if number < len(outgoing):
+                is_wanted = self.awaited in (None, version)
+                under_way.append(group.send([_numbers(is_wanted)], receiver, GOES_ON))
+                under_way.append(group.send([outgoing[number]], receiver, SNAPSHOT))
+                outgoing = outgoing if is_wanted else []
             for work in under_way:
                 work.wait()
+            senders -= {sender for sender, flag in goes_on.items() if not flag}
         return senders
 
 
