@@ -82,7 +82,7 @@ def test_the_keeper_and_the_client_use_the_same_names_and_layout() -> None:
     assert records.PROGRESS_NAME == seamark._worker.activity.progress.MEMFD_NAME
     assert memory.MEMORY_FD == seamark._base.environment.MEMORY_FD
     assert memory.MEMORY_NAME == seamark._worker.host.host_memory.MEMFD_NAME
-    for name in ("INTERRUPTED", "SAVES_AT_SIGTERM", "DEBUGGER_QUIT"):
+    for name in ("INTERRUPTED", "SAVES_AT_SIGTERM", "DEBUGGER_QUIT", "ON_OTHER_HOSTS"):
         assert getattr(memory, name) == getattr(seamark._worker.host.host_memory, name)
     assert worker.WORKER == seamark._base.environment.WORKER
     assert records.MOST_LAUNCHED == seamark._worker.activity.progress.MOST_LAUNCHED
