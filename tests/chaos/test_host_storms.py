@@ -11,6 +11,7 @@ import random
 import tempfile
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from typing import NamedTuple
 
 import pytest
@@ -51,7 +52,8 @@ class StormJob(NamedTuple):
 class HostFault(NamedTuple):
     """A fault that comes ``after`` so many seconds from the next mark of the script, or from now if ``mark`` is empty.
 
-    ``seconds`` is the length of a notice or a silence. A lost machine is ``replaced_after`` so many seconds.
+    ``seconds`` is the length of a notice or a silence. A machine is ``replaced_after`` so many seconds from its
+    loss, or from the beginning of its notice.
     """
 
     kind: str
@@ -68,7 +70,8 @@ def draw_job(rng):
         hosts=hosts,
         ranks=rng.choice((1, 1, 2)) if hosts == 2 else 1,
         is_sharded=rng.random() < 0.5,
-        bank=rng.choice((0, 512)),
+        # Only a state of 16 MB or more is fetched during the setup.
+        bank=rng.choice((0, 18_000)),
         delay=rng.choice((None, None, 0.0, 0.1, 0.5)),
         in_pods=rng.random() < 0.7,
     )
@@ -132,6 +135,7 @@ def cause(fleet, fault):
     for mark in {"": (), "SETUP": ("SETUP",), "STEP": ("SETUP", "STEP")}[fault.mark]:
         wait_for_mark(fleet, mark)
     fleet.pass_time(fault.after)
+    fleet.wait("any machine", lambda: fleet.machines)
     machine = fleet.machines.get(fault.host) or next(iter(fleet.machines.values()))
     fleet.tell(f"== {machine.name} at step {fleet.last_step}: {fault}")
     getattr(fleet, fault.kind)(machine, fault)
@@ -176,16 +180,17 @@ def test_each_host_ends_with_the_weights_and_files_of_torchrun(seed, tmp_path, m
     last_fault = draw_fault(rng, job, KINDS, "", 2.0) if rng.random() < 0.5 else None
     rounds = [draw_round(rng, job) for _ in range(ROUNDS)]
     script = script_for(job, rounds)
-    run_under_torchrun(tmp_path / "torchrun", *script, hosts=job.hosts, ranks=job.ranks)
 
     for name in ("slow", "unfinished"):
         (tmp_path / name).touch()
     options = {"hosts": job.hosts, "ranks": job.ranks, "in_pods": job.in_pods}
     with (
+        ThreadPoolExecutor() as thread,
         Network(1) as network,
         storage(job, network) as location,
         Fleet(tmp_path, network, location, script, **options) as fleet,
     ):
+        reference = thread.submit(run_under_torchrun, tmp_path / "torchrun", *script, hosts=job.hosts, ranks=job.ranks)
         fleet.tell(f"== seed {seed}: {job}")
         for host in range(job.hosts):
             fleet.boot(host)
@@ -201,6 +206,7 @@ def test_each_host_ends_with_the_weights_and_files_of_torchrun(seed, tmp_path, m
         for line in summary:
             fleet.tell(f"== {line}")
 
+    reference.result()
     for host in range(job.hosts):
         wanted = tree_of(tmp_path / f"torchrun/{host}")
         assert f"out/weights-{host * job.ranks}.pt" in wanted

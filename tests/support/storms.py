@@ -18,6 +18,7 @@ from pathlib import Path
 
 import psutil
 
+from harness.network import DEVICE
 from support.host_commands import IN_POD
 from support.spot_machines import Machine
 from support.standalone import SEAMARK
@@ -45,7 +46,7 @@ class Instance(Machine):
         counts: how many marks of each kind its ranks have printed.
         last_mark: the kind of the latest one.
         remains: where its logs and its disk, ``work``, are after its end.
-        is_leaving: whether it has a notice.
+        is_leaving: whether its replacement is ordered.
         has_ended: whether its command has exited, and does not start again.
     """
 
@@ -116,7 +117,7 @@ class Fleet(contextlib.ExitStack):
     ``place/story`` gets all terminals and events, in their order.
 
     Attributes:
-        machines: by node rank, those that exist.
+        machines: by node rank, the newest ones that exist.
         last_step: the step that a rank of the master has printed last.
         repeated: for each restart that has come to a step, how many finished steps it has gone back.
     """
@@ -137,6 +138,7 @@ class Fleet(contextlib.ExitStack):
         self._timers = sched.scheduler()
         self._began = time.monotonic()
         self._booted = 0
+        self._running = []
         self._dead_links = []
         self._is_restarting = False
         self._story = self.enter_context((place / "story").open("w", buffering=1))
@@ -159,16 +161,19 @@ class Fleet(contextlib.ExitStack):
             names.write(f"{address} {name}\n")
         pod = self._variables | {"PET_NODE_RANK": str(host)}
         link = self._network.create(address)
+        # The router is a Python thread, whose time goes by the number of packets.
+        subprocess.run([*link.prefix, "ip", "link", "set", DEVICE, "mtu", "60000"], check=True)
         self._network.cut(link, self._dead_links)
         machine = Instance(host, name, link, self._place, self._location, pod=pod, **self._options)
         self.machines[host] = self.enter_context(machine)
+        self._running.append(machine)
         self.tell(f"== {name} boots")
 
     def wait(self, what, condition):
         deadline = time.monotonic() + PATIENCE
         while True:
             self._timers.run(blocking=False)
-            for machine in self.machines.values():
+            for machine in self._running:
                 self._watch(machine)
             if condition():
                 return
@@ -202,6 +207,7 @@ class Fleet(contextlib.ExitStack):
 
     def loss(self, machine, fault):
         """The machine vanishes without a last packet."""
+        self._end(machine)
         self._replace(machine, fault.replaced_after)
 
     def preemption(self, machine, fault):
@@ -236,20 +242,27 @@ class Fleet(contextlib.ExitStack):
         self._timers.enter(seconds, 0, act)
 
     def _give_notice(self, machine, processes, fault):
-        machine.is_leaving = True
         _each(psutil.Process.terminate, processes)
-        self._later(fault.seconds, f"the notice of {machine.name} ends", self._replace, machine, fault.replaced_after)
+        self._later(fault.seconds, f"the notice of {machine.name} ends", self._end, machine)
+        self._replace(machine, fault.replaced_after)
 
     def _replace(self, machine, seconds):
-        if self.machines.get(machine.host) is not machine:
+        """Orders a new machine. As in Kubernetes, it may boot while the old one still has its notice."""
+        if not machine.is_leaving:
+            machine.is_leaving = True
+            self._timers.enter(seconds, 0, self.boot, (machine.host,))
+
+    def _end(self, machine):
+        if machine not in self._running:
             return
         # To destroy the link would stop the router for seconds on a busy machine.
         self._dead_links.append(machine.link)
         self._network.cut(machine.link)
         _each(psutil.Process.kill, machine.processes())
         self._read(machine)
-        del self.machines[machine.host]
-        self._timers.enter(seconds, 0, self.boot, (machine.host,))
+        self._running.remove(machine)
+        if self.machines.get(machine.host) is machine:
+            del self.machines[machine.host]
 
     def _watch(self, machine):
         code = machine.job.poll()
