@@ -43,7 +43,6 @@ def keep_workers_at_sigterm() -> None:
         if getattr(getattr(process, "_target", None), "__name__", "") != "_worker_loop":
             original(child, process)
             return
-        _redirect_sigterm()
         process._target = functools.partial(_run_worker, process._target)
         # A spawned worker imports for seconds before it has a handler. A server would pass the mask to all children.
         mask = signal.pthread_sigmask(signal.SIG_BLOCK, [] if has_server else [signal.SIGTERM])
@@ -54,6 +53,7 @@ def keep_workers_at_sigterm() -> None:
         _workers[child.pid] = child
 
     patch(popen_fork.Popen, "__init__", start)
+    _redirect_sigterm()
 
 
 def _keep_fork_server() -> None:
@@ -63,7 +63,6 @@ def _keep_fork_server() -> None:
         forkserver._forkserver._preload_modules = [*modules, IN_FORK_SERVER]
 
 
-@functools.cache
 def _redirect_sigterm() -> None:
     original = os.kill
 
