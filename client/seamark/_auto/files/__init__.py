@@ -15,9 +15,11 @@ logs          finds the files that grow, and measures them
 log_writes    intercepts the writes to them
 log_rewind    takes them back to the restored step
 appends       records the ranges of bytes that the run appends
+slot_index    finds one file's ranges in their tables
 cutter        takes a rank's ranges out of a log
 ranges        the pure rule that finds them in a file
 log_copies    finds the rotated copies of a log, and takes rotations back
+listings      lists a directory once for all of its logs
 logger_steps  counts the points of a logger that numbers them itself
 writers       continues, keeps or names the other files that are being written
 versions      detects other writers, and preserves the files that repeated code reads

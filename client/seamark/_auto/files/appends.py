@@ -16,11 +16,11 @@ import shutil
 import struct
 import threading
 import time
-from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 from seamark._auto.files.ranges import HEAD_BYTES, AppendedRange, ByteSpan
+from seamark._auto.files.slot_index import ReadBytes, SlotIndex
 from seamark._auto.record.events import RunRecord
 from seamark._auto.record.names import DIRECTORY, checksum
 from seamark._migrations.tails import Tail, stored_tails, tail_in
@@ -52,6 +52,9 @@ class Appends:
         self._growing: dict[str, tuple[int, AppendedRange]] = {}
         """The slot and the content of the last range that this process has written to each file."""
         self._known: dict[int, list[bytes]] | None = None
+        self._memory_index = SlotIndex(SLOT.size, SLOTS)
+        self._file_indexes: dict[Path, SlotIndex] = {}
+        self._tails: dict[str, list[Tail]] = {}
         self._ranks: set[int] = set()
         self._clock = 0.0
         self._disk: int | None = None
@@ -87,6 +90,7 @@ class Appends:
     def _follow_fork(self) -> None:
         self._pid = os.getpid()
         self._growing = {}
+        self._lock = threading.RLock()
         self._record.renew_lock()
 
     def correct_write(self, path: str, offset: int, data: bytes) -> None:
@@ -161,9 +165,17 @@ class Appends:
 
     def of(self, path: str) -> list[AppendedRange]:
         """Returns the ranges of all ranks in a file, the oldest first. They are as new as the last `locked`."""
-        if self._known is None:
-            self._known = self._read()
-        return _newest(_unpacked(b"".join(self._known.get(self.key_of(path), ()))))
+        if self._pid != os.getpid():
+            self._follow_fork()
+        key = self.key_of(path)
+        # Another thread must not see an index that is half updated.
+        with self._lock:
+            if (known := self._known) is None:
+                self._catch_up()
+                known = self._known = {}
+            if key not in known:
+                known[key] = self._read(key)
+        return _newest(_unpacked(b"".join(known[key])))
 
     def was_lent(self, path: str) -> bool:
         """Whether any attempt has called `note_lent`, or has ended while it waited for a program."""
@@ -179,21 +191,33 @@ class Appends:
             start = max(start, at + size)
         return [each for each in (*found, ByteSpan(start, span.end)) if each.start < each.end]
 
-    def _read(self) -> dict[int, list[bytes]]:
-        """Returns the slots of all tables by their ``file``."""
-        tables = [self._in_memory()]
-        for place in self._record.local_places:
-            tables += (_packed(_of_tail(tail), tail.at) for tail in stored_tails(place))
+    def _catch_up(self) -> None:
+        """Finds the slots that were written since the last call, in all tables."""
+        self._memory_index.catch_up(self._read_memory, min(self._count(), SLOTS))
+        indexes = {}
         for path in self._table_files():
-            with contextlib.suppress(OSError):
-                tables.append(path.read_bytes())
-        slots = defaultdict[int, list[bytes]](list)
-        for table in tables:
-            # A power loss may have cut the last slot off.
-            for end in range(SLOT.size, len(table) + 1, SLOT.size):
-                slot = table[end - SLOT.size : end]
-                slots[int.from_bytes(slot[:4], "little")].append(slot)
+            with contextlib.suppress(OSError), _reader(path) as (read, count):
+                index = self._file_indexes.get(path) or SlotIndex(SLOT.size, SLOTS)
+                index.catch_up(read, count)
+                indexes[path] = index
+        self._file_indexes = indexes
+
+    def _read(self, key: int) -> list[bytes]:
+        """Returns the slots of a ``file`` in all tables."""
+        slots = self._memory_index.slots_of(self._read_memory, key)
+        for place in self._record.local_places:
+            if place not in self._tails:
+                self._tails[place] = stored_tails(place)
+            slots += (_packed(_of_tail(tail), tail.at) for tail in self._tails[place] if tail.file == key)
+        for path, index in self._file_indexes.items():
+            if key in index:
+                with contextlib.suppress(OSError), _reader(path) as (read, _):
+                    slots += index.slots_of(read, key)
         return slots
+
+    def _read_memory(self, size: int, offset: int) -> bytes:
+        descriptor, start = self._memory
+        return os.pread(descriptor, size, start + COUNT.size + offset)
 
     def _table_files(self) -> list[Path]:
         if folder := self._folder_on_host():
@@ -297,6 +321,14 @@ def without_ranges_of(paths: Iterable[str], exported: list[str]) -> list[str]:
     """Returns a result of `Appends.export` without the ranges of these portable paths."""
     files = set(map(checksum, paths))
     return [text for text in exported if (each := _imported(text)) and each.file not in files]
+
+
+@contextlib.contextmanager
+def _reader(path: Path) -> Iterator[tuple[ReadBytes, int]]:
+    """Opens a table's file, and yields how to read it, and the number of its slots."""
+    with path.open("rb", buffering=0) as file:
+        # A power loss may have cut the last slot off.
+        yield functools.partial(os.pread, file.fileno()), os.fstat(file.fileno()).st_size // SLOT.size
 
 
 def _boot() -> int:

@@ -24,7 +24,7 @@ from seamark._auto.files.ranges import (
     shape_of,
     unclaimed_lines,
 )
-from seamark._auto.record.events import Note, RunRecord, only
+from seamark._auto.record.events import RunRecord
 from seamark._auto.record.finished import ENDED_RUN
 from seamark._base.shown_paths import shown_path
 from seamark._worker.connection.notices import some, tell_user
@@ -209,7 +209,7 @@ class LogCutter:
     def _cut(
         self, path: str, point: LogPoint, old_size: int, floor: int, chooses: Choice, *, spares_rest: bool = False
     ) -> None:
-        has_ended = any(note.name == ENDED_RUN for note in only(Note, self._record.read(only_host=True)))
+        has_ended = self._record.has_note(ENDED_RUN)
         with self._appends.locked():
             everyone = self._appends.of(path)
             ranges = list(filter(chooses, self._own(path)))

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import glob
 import io
 import os
 import re
@@ -15,6 +14,7 @@ from typing import NamedTuple
 
 from seamark._auto.files.aside import BLOCK, Aside, fill
 from seamark._auto.files.journal import CLOCK_SLACK, Journal
+from seamark._auto.files.listings import Listings
 from seamark._auto.record.events import Note, RunRecord, only
 from seamark._auto.record.names import DIRECTORY, checksum
 from seamark._base import files
@@ -66,6 +66,7 @@ class LogCopies:
         self._record = record
         self._journal = journal
         self._aside = aside
+        self.listings = Listings()
         self._noted: set[str] = set()
         self._with_links: set[str] = set()
 
@@ -80,6 +81,7 @@ class LogCopies:
         for prefix in self._prefixes(log):
             if files.try_link(copy, f"{prefix}{time.time_ns()}"):
                 break
+        self.listings.forget()
         self._with_links.add(log)
         total = 0
         for count, link in enumerate(self._links(log)):
@@ -152,6 +154,7 @@ class LogCopies:
             if not os.path.lexists(path := parsed(copy)._replace(tag=str(number)).path):
                 self._aside.before_change(copy)
                 os.rename(copy, path)
+                self.listings.forget()
 
     def _is_shifted(self, log: str) -> bool:
         wanted = SHIFTS_COPIES, self._record.portable(log)
@@ -165,13 +168,13 @@ class LogCopies:
             # A name such as a.1.log may also be that of another rank's log.
             return not name.suffix or (first is not None and first.is_renamed)
 
-        found = map(parsed, glob.glob(f"{glob.escape(os.path.splitext(log)[0])}.*"))
+        found = map(parsed, self.listings.starting_with(f"{os.path.splitext(log)[0]}."))
         return [each for each in found if each.log == log and is_copy(each) and os.path.isfile(each.path)]
 
     def _links(self, log: str) -> list[str]:
         """Returns the links to a log's deleted copies, the latest first."""
-        links = (link for prefix in self._prefixes(log) for link in glob.glob(f"{glob.escape(prefix)}*"))
-        return sorted(links, key=os.path.basename, reverse=True)
+        links = (link for prefix in self._prefixes(log) for link in self.listings.starting_with(prefix))
+        return sorted(filter(os.path.lexists, links), key=os.path.basename, reverse=True)
 
     def _prefixes(self, log: str) -> list[str]:
         record = self._record

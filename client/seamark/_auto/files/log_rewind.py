@@ -82,20 +82,21 @@ class LogRewind:
         sizes = {self._record.absolute(path): size for path, size in saved.items()}
         self._logs.known_ends |= {self._record.absolute(path): end for path, end in ends.items()}
         lacking: list[str] = []
-        for path in sorted(sizes.keys() | self._logs.spared.keys() | self._earlier_logs()):
-            with contextlib.suppress(OSError, ValueError):
-                self._logs.flush_file(path)
-                if self._parent.is_unchanged(path) or (is_of_parent and path in sizes):
-                    is_later = path not in sizes and os.path.getmtime(path) > snapshot_at
-                    if path in sizes or (is_later and path in self._journal.marks["events"]):
-                        self._logs.add_log_of_parent(path, sizes.get(path, 0))
-                    continue
-                self._logs.note_write(path)
-                if not self._resume_log(path, LogPoint(snapshot_at, sizes.get(path))):
-                    lacking.append(path)
-                self._logs.go_on(path)
-        self._logs.continue_open_logs_of_parent()
-        self._cut_logs_of_others(sizes.keys() | self._logs.spared.keys(), LogPoint(snapshot_at, None))
+        with self._copies.listings.kept():
+            for path in sorted(sizes.keys() | self._logs.spared.keys() | self._earlier_logs()):
+                with contextlib.suppress(OSError, ValueError):
+                    self._logs.flush_file(path)
+                    if self._parent.is_unchanged(path) or (is_of_parent and path in sizes):
+                        is_later = path not in sizes and os.path.getmtime(path) > snapshot_at
+                        if path in sizes or (is_later and path in self._journal.marks["events"]):
+                            self._logs.add_log_of_parent(path, sizes.get(path, 0))
+                        continue
+                    self._logs.note_write(path)
+                    if not self._resume_log(path, LogPoint(snapshot_at, sizes.get(path))):
+                        lacking.append(path)
+                    self._logs.go_on(path)
+            self._logs.continue_open_logs_of_parent()
+            self._cut_logs_of_others(sizes.keys() | self._logs.spared.keys(), LogPoint(snapshot_at, None))
         self._logs.spared.clear()
         self._note_absent_curves(sizes)
         self._report([path for path in lacking if path not in self.named_as_lost])
@@ -223,36 +224,40 @@ class LogRewind:
             is_from_start: False if the script may resume from its own checkpoint, and so needs its appended lines.
         """
         paths = self._logs.spared.keys() | self._earlier_logs() | self._after_earlier_loop.keys()
-        for path in sorted(paths):
-            with contextlib.suppress(OSError, ValueError):
-                self._logs.flush_file(path)
-                if is_from_start:
-                    self._prepare_cut(path, START)
-                if is_from_start and path in self._after_earlier_loop:
-                    self._cut_to_earlier_loop(path, *self._after_earlier_loop[path])
-                elif path in self._journal.marks["events"] and is_from_start:
-                    self._aside.remove(path)
-                elif path in self._logs.truncated and (self._is_cut_whole(path) or not self._cutter.knows_start(path)):
-                    self._cutter.cut_all(path, START, self._logs.spared.get(path, 0), self._logs.spared.get(path))
-                elif path in self._logs.truncated:
-                    self._cutter.cut_earlier_attempts(path, self._old_size(path), floor=0)
-                elif is_from_start and self._journal.is_log(path):
-                    header = self._header_to_keep(path)
-                    if self._cutter.knows_start(path):
-                        # If it is a row after all, the first step writes it again.
-                        self._logs.writes.headers[path] = header
-                    self._cutter.cut_earlier_attempts(path, self._old_size(path), floor=len(header))
-                    self._undo_all_rotations(path)
-                    self._remove_if_unused(path)
-                elif is_from_start:
-                    self._resume_other_file(path, START)
-                self._appends.end_range(path)
-                self._logs.stop_appending(path)
-        if is_from_start and not self._after_earlier_loop:
-            self._cut_logs_of_others(paths, START)
+        with self._copies.listings.kept():
+            for path in sorted(paths):
+                with contextlib.suppress(OSError, ValueError):
+                    self._start_log_over(path, is_from_start=is_from_start)
+            if is_from_start and not self._after_earlier_loop:
+                self._cut_logs_of_others(paths, START)
         self._cutter.name_doubts()
         self._logs.spared.clear()
         self._note_absent_curves({})
+
+    def _start_log_over(self, path: str, *, is_from_start: bool) -> None:
+        self._logs.flush_file(path)
+        if is_from_start:
+            self._prepare_cut(path, START)
+        if is_from_start and path in self._after_earlier_loop:
+            self._cut_to_earlier_loop(path, *self._after_earlier_loop[path])
+        elif path in self._journal.marks["events"] and is_from_start:
+            self._aside.remove(path)
+        elif path in self._logs.truncated and (self._is_cut_whole(path) or not self._cutter.knows_start(path)):
+            self._cutter.cut_all(path, START, self._logs.spared.get(path, 0), self._logs.spared.get(path))
+        elif path in self._logs.truncated:
+            self._cutter.cut_earlier_attempts(path, self._old_size(path), floor=0)
+        elif is_from_start and self._journal.is_log(path):
+            header = self._header_to_keep(path)
+            if self._cutter.knows_start(path):
+                # If it is a row after all, the first step writes it again.
+                self._logs.writes.headers[path] = header
+            self._cutter.cut_earlier_attempts(path, self._old_size(path), floor=len(header))
+            self._undo_all_rotations(path)
+            self._remove_if_unused(path)
+        elif is_from_start:
+            self._resume_other_file(path, START)
+        self._appends.end_range(path)
+        self._logs.stop_appending(path)
 
     def _cut_to_earlier_loop(self, path: str, first: LogPoint, last: LogPoint) -> None:
         if path in self._journal.marks["events"] or self._is_cut_whole(path):
@@ -294,7 +299,8 @@ class LogRewind:
 
     def _remove_if_unused(self, path: str) -> None:
         """Removes an empty log that the run has made. The script may write its header only if there is no file."""
-        is_unused = path not in self._logs.truncated | self._logs.appended and not self._cutter.is_shared(path)
+        is_opened = path in self._logs.truncated or path in self._logs.appended
+        is_unused = not is_opened and not self._cutter.is_shared(path)
         if self._logs.is_made_by_run(path) and is_unused and not os.path.getsize(path):
             self._aside.remove(path)
 

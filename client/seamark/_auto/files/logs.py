@@ -317,7 +317,7 @@ class Logs:
 
         A logger that makes its ``csv.writer`` with the first row would write the header once more.
         """
-        if path.endswith((".csv", ".tsv")) and path in self.spared and path in self._open_paths():
+        if path.endswith((".csv", ".tsv")) and path in self.spared and self._is_open(path):
             with open(path, "rb") as file:
                 # A script that repeats its header does so early, and a log can have gigabytes.
                 header, *rows = file.readlines(BLOCK) or [b""]
@@ -383,6 +383,10 @@ class Logs:
         # Another thread may open a log meanwhile, which items() would not survive.
         files = ((known.key, known()) for known in self._open.valuerefs())
         return {path for path, file in files if file and not getattr(file, "closed", False)}
+
+    def _is_open(self, path: str) -> bool:
+        file = self._open.get(path)
+        return bool(file) and not getattr(file, "closed", False)
 
     def flush_file(self, path: str) -> None:
         """Flushes a log if it is open."""

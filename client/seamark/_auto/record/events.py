@@ -206,6 +206,7 @@ class RunRecord:
         self._read_up_to: dict[str, int] = {}
         self._before_record: dict[str, list[Event]] = {}
         self._events: list[Event] = []
+        self._note_names: set[str] = set()
         self._is_behind = False
         self._uploaders: dict[tuple[str, int], RecordUploader | None] = {}
 
@@ -293,6 +294,12 @@ class RunRecord:
                     self._read_stored(self.places[0])
             return first + sorted(self._events, key=lambda event: event.at)
 
+    def has_note(self, name: str) -> bool:
+        """Whether ``read(only_host=True)`` would return a `Note` of this name. It doesn't go through the events."""
+        with self._lock:
+            self._take(self._file, self._of_host(self._read_up_to.get(self._file, 0)))
+            return name in self._note_names
+
     def _read_files(self, place: str) -> None:
         for path in Path(place).glob(FILES):
             try:
@@ -327,7 +334,10 @@ class RunRecord:
 
     def _take(self, name: str, data: bytes) -> None:
         for text, size in texts_in(data):
-            self._events.append(msgspec.convert(json.loads(text), _ANY_EVENT))
+            event = msgspec.convert(json.loads(text), _ANY_EVENT)
+            self._events.append(event)
+            if isinstance(event, Note):
+                self._note_names.add(event.name)
             self._read_up_to[name] = self._read_up_to.get(name, 0) + size
 
     def _of_host(self, start: int) -> bytes:

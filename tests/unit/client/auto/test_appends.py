@@ -1,6 +1,8 @@
 """The lines of several ranks and of other writers in one file, across attempts. No process is started."""
 
+import cProfile
 import os
+import pstats
 import random
 import shutil
 import time
@@ -226,6 +228,79 @@ def test_a_single_writer_needs_few_slots_and_several_reuse_theirs(job, monkeypat
     for offset in range(0, 500, 2):
         table.before_write(rank.path, offset, b"x")
     assert [each.start for each in table.of(rank.path)] == list(range(300, 500, 2))
+
+
+def test_a_reader_sees_the_ranges_that_have_grown_or_were_added_since_its_last_look(job):
+    (writer,) = job()
+    (reader,) = job()
+    writer.train()
+    table = reader.outputs.logs.appends
+    for count in range(1, 600):
+        writer.outputs.logs.appends.before_write(writer.path, count + count // 2, b"x")
+        if count % 97 < 3:
+            with table.locked():
+                assert sum(each.size for each in table.of(writer.path)) == count
+
+
+def test_a_reader_sees_a_slot_that_is_written_after_a_later_one(job, tmp_path):
+    (writer,) = job()
+    writer.train()
+    for offset in (0, 2):
+        writer.outputs.logs.appends.before_write(writer.path, offset, b"x")
+    (file,) = (tmp_path / "run").glob("appends-*")
+    whole = file.read_bytes()
+    table = job()[0].outputs.logs.appends
+    for content, starts in ((bytes(appends.SLOT.size) + whole[appends.SLOT.size :], [2]), (whole, [0, 2])):
+        file.write_bytes(content)
+        with table.locked():
+            assert [each.start for each in table.of(writer.path)] == starts
+
+
+def test_a_reader_sees_the_slots_that_another_file_has_reused(job, monkeypatch):
+    monkeypatch.setattr(appends, "SLOTS", 10)
+    (writer,) = job()
+    writer.train()
+    table = job()[0].outputs.logs.appends
+    for name in ("first", "second"):
+        for offset in range(0, 20, 2):
+            writer.outputs.logs.appends.before_write(writer.path + name, offset, b"x")
+        with table.locked():
+            assert len(table.of(writer.path + name)) == 10
+    assert table.of(writer.path + "first") == []
+
+
+def test_a_log_that_is_rotated_during_a_resume_has_its_copy(job, tmp_path):
+    (rank,) = job()
+    copies = rank.outputs.logs.copies
+    add(tmp_path, "step 0")
+    with copies.listings.kept():
+        assert copies.to_cut(rank.path, 0) == []
+        listed = tmp_path.stat().st_ctime_ns
+        os.rename(rank.path, f"{rank.path}.1")
+        while tmp_path.stat().st_ctime_ns == listed:
+            os.utime(tmp_path)
+        assert copies.to_cut(rank.path, 0) == [f"{rank.path}.1"]
+
+
+def test_the_calls_of_a_resume_grow_with_the_number_of_logs_and_no_faster(job, tmp_path):
+    def calls_for(count):
+        home = tmp_path / str(count)
+        (home / "run").mkdir(parents=True)
+        paths = [home / f"{number}.txt" for number in range(count)]
+        rank = Rank(home, 0, "first", HostMemory.private())
+        rank.train()
+        for step in range(3):
+            snapshot = rank.snapshot()
+            for path in paths:
+                rank.path = str(path)
+                rank.write(f"step {step}")
+        rank = Rank(home, 0, "second", HostMemory.private())
+        with cProfile.Profile() as profile:
+            rank.resume(snapshot)
+        assert {path.read_text() for path in paths} == {"step 0\nstep 1\n"}
+        return pstats.Stats(profile).total_calls
+
+    assert calls_for(40) < 4.2 * calls_for(10)
 
 
 @pytest.fixture
