@@ -21,15 +21,49 @@ MOST_ITEMS = 32
 
 type _Member = tuple[str, dict[str, Any], Any, Any]
 """The path, owning dict, name and value of an attribute. A container's item has an empty name."""
+type _Numbers = dict[str, tuple[dict[str, Any], str, Any]]
+"""The owning dict, name and value of each numeric attribute, by its path."""
 
 _first_numbers: dict[int, dict[str, Any]] = {}
 """Maps the id of each live loader to its numeric attributes when it was first seen."""
 
 
+class LoaderContents:
+    """The objects and attributes in a loader at one moment. One search answers several questions about them.
+
+    Attributes:
+        parts: as `parts_of_loader` yields them.
+    """
+
+    def __init__(self, loader: object) -> None:
+        self._loader = loader
+        walked = list(_walk(loader))
+        self.parts = [(path, thing) for path, thing, _ in walked]
+        self._members = [member for _, _, members in walked for member in members]
+
+    def generators(self) -> dict[str, Any]:
+        """Returns the RNGs, keyed by attribute path."""
+        objects = {path: value for path, _, _, value in self._members if type(value) not in SCALARS}
+        return {path: value for path, value in objects.items() if is_generator(type(value))}
+
+    def numbers(self) -> dict[str, Any]:
+        """Returns all numeric attributes, keyed by path."""
+        numbers, _ = _numbers_among(self._members, self._loader)
+        return {path: value for path, (_, _, value) in numbers.items()}
+
+    def counters(self) -> dict[str, Any]:
+        """Returns the RNG states and the numeric attributes that have changed.
+
+        Unchanged attributes are omitted because they may be settings specific to this process.
+        """
+        numbers, first = _numbers_among(self._members, self._loader)
+        changed = {path: value for path, (_, _, value) in numbers.items() if first.get(path) != value}
+        return changed | {path: (state_of(generator),) for path, generator in self.generators().items()}
+
+
 def generators_in(thing: object) -> dict[str, Any]:
     """Returns the RNGs in ``thing`` and its nested objects, keyed by attribute path."""
-    objects = (member for member in _attributes_in(thing) if type(member[-1]) not in SCALARS)
-    return {path: value for path, _, _, value in objects if is_generator(type(value))}
+    return LoaderContents(thing).generators()
 
 
 def epoch_counters_in(dataset: object) -> dict[str, tuple[dict[str, Any], str]]:
@@ -64,13 +98,8 @@ def _shared_epochs_in(loader: Any) -> Iterator[tuple[str, Any, str]]:
 
 
 def counters_of(loader: object) -> dict[str, Any]:
-    """Returns a loader's RNG states and the numeric attributes that have changed.
-
-    Unchanged attributes are omitted because they may be settings specific to this process.
-    """
-    numbers, first = _numbers_in(loader)
-    changed = {path: value for path, (_, _, value) in numbers.items() if first.get(path) != value}
-    return changed | {path: (state_of(generator),) for path, generator in generators_in(loader).items()}
+    """Returns `LoaderContents.counters`."""
+    return LoaderContents(loader).counters()
 
 
 def put_back_counters(loader: object, saved: Mapping[str, Any]) -> None:
@@ -93,7 +122,7 @@ def note_first_numbers(loader: object) -> None:
 
 def numbers_of(loader: object) -> dict[str, Any]:
     """Returns all numeric attributes of a loader and its nested objects, keyed by path."""
-    return {path: value for path, (_, _, value) in _numbers_in(loader)[0].items()}
+    return LoaderContents(loader).numbers()
 
 
 def set_numbers(loader: object, values: Mapping[str, Any]) -> None:
@@ -102,8 +131,13 @@ def set_numbers(loader: object, values: Mapping[str, Any]) -> None:
         attributes[name] = values.get(path, value)
 
 
-def _numbers_in(loader: object) -> tuple[dict[str, tuple[dict[str, Any], str, Any]], dict[str, Any]]:
-    found = (member for member in _attributes_in(loader) if type(member[-1]) in (int, float, bool))
+def _numbers_in(loader: object) -> tuple[_Numbers, dict[str, Any]]:
+    return _numbers_among(_attributes_in(loader), loader)
+
+
+def _numbers_among(members: list[_Member], loader: object) -> tuple[_Numbers, dict[str, Any]]:
+    """Returns the numbers among a loader's ``members``, and the values that it had when it was first seen."""
+    found = [member for member in members if type(member[-1]) in (int, float, bool)]
     numbers = {path: (attributes, name, value) for path, attributes, name, value in found if name}
     first = _first_numbers.get(id(loader), {path: value for path, (_, _, value) in numbers.items()})
     if id(loader) not in _first_numbers:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import copy
 import weakref
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -35,8 +35,13 @@ class _Order(NamedTuple):
 
 def orders_of(loader: object) -> dict[str, bytes]:
     """Returns the orders in ``loader`` that have changed since they were first seen, keyed by attribute path."""
+    return orders_among(parts_of_loader(loader))
+
+
+def orders_among(parts: Iterable[tuple[str, Any]]) -> dict[str, bytes]:
+    """Like `orders_of`, for the parts of a loader that were found already."""
     changed = {}
-    for path, order in _orders_in(loader):
+    for path, order in _orders_in(parts):
         if order.now == order.first:
             continue
         try:
@@ -48,7 +53,7 @@ def orders_of(loader: object) -> dict[str, bytes]:
 
 def note_first_orders(loader: object) -> None:
     """Records the orders in ``loader`` as the setup has made them. Call it before a restore can change them."""
-    for _ in _orders_in(loader):
+    for _ in _orders_in(parts_of_loader(loader)):
         pass
 
 
@@ -56,15 +61,15 @@ def put_back_orders(loader: object, saved: Mapping[str, bytes] | None) -> None:
     """Restores the result of `orders_of` in place, possibly from another process. None changes nothing."""
     if saved is None:
         return
-    for path, order in _orders_in(loader):
+    for path, order in _orders_in(parts_of_loader(loader)):
         wanted = saved.get(path, order.first)
         if isinstance(wanted, bytes) and wanted != order.now:
             _fill(order.value, from_bytes(wanted))
 
 
-def _orders_in(loader: object) -> Iterator[tuple[str, _Order]]:
-    """Yields the orders of all iterables in ``loader`` that are not torch's own, each with its path."""
-    for path, part in parts_of_loader(loader):
+def _orders_in(parts: Iterable[tuple[str, Any]]) -> Iterator[tuple[str, _Order]]:
+    """Yields the orders of all iterables among a loader's ``parts`` that are not torch's own, each with its path."""
+    for path, part in parts:
         if not hasattr(type(part), "__iter__") or str(type(part).__module__).startswith("torch."):
             continue
         attributes = list(attributes_of(part).items())

@@ -31,9 +31,9 @@ from seamark._base.ladder import Obstacle, Rung
 from seamark._state.encoding import from_bytes, to_bytes
 from seamark._state.known_losses import note_obstacle
 from seamark._state.loaders.batch_digest import digest_of_batch
-from seamark._state.loaders.counters import counters_of, generators_in, numbers_of, set_numbers, shared_epochs_of
+from seamark._state.loaders.counters import LoaderContents, generators_in, numbers_of, set_numbers, shared_epochs_of
 from seamark._state.loaders.kept import KeptBatches
-from seamark._state.loaders.orders import orders_of, put_back_orders
+from seamark._state.loaders.orders import orders_among, put_back_orders
 from seamark._state.loaders.replay import ReplayProgress
 from seamark._state.loaders.samples import BATCHING, BatchForm, rescaled
 from seamark._state.loaders.traced_batches import note_batch
@@ -133,8 +133,9 @@ class Pass:
         self.handed = self.handed_before = self.first_real = self._issued = self.seed = 0
         self.busy_seconds, self.has_ended = 0.0, False
         self.owner: Callable[[], Passes | None] = lambda: None
-        self._begin = {"random": get_random_numbers(), "counters": counters_of(loader), "running": running}
-        self._begin["orders"] = orders_of(loader)
+        contents = LoaderContents(loader)
+        self._begin = {"random": get_random_numbers(), "counters": contents.counters(), "running": running}
+        self._begin["orders"] = orders_among(contents.parts)
         self._begin["shared epochs"] = shared_epochs_of(loader)
         self._packed_begin = b""
         self._loader, self._numbers = weakref.ref(loader), dict[str, Any]()
@@ -242,14 +243,15 @@ class Pass:
         begin = from_bytes(self._saved["begin"]) if self._saved else {}
         # A sampler shuffles at its first batch. By now, a restore may have given it a later epoch or RNG state.
         set_numbers(loader, before | begin.get("set", {}) if begin else {})
-        self._begin["set"] = {path: value for path, value in numbers_of(loader).items() if before.get(path) != value}
+        contents = LoaderContents(loader)
+        self._begin["set"] = {path: value for path, value in contents.numbers().items() if before.get(path) != value}
         if not self.workers.count:
-            generators = generators_in(loader)
+            generators = contents.generators()
             for path in generators.keys() & begin.get("first generators", {}):
                 set_state(generators[path], begin["first generators"][path])
             self._begin["first generators"] = {path: state_of(generator) for path, generator in generators.items()}
             put_back_orders(loader, begin.get("first orders", begin.get("orders")))
-            if (orders := orders_of(loader)) != self._begin["orders"]:
+            if (orders := orders_among(contents.parts)) != self._begin["orders"]:
                 self._begin["first orders"] = orders
         self._length = self.length()
         self._packed_begin, self._held = b"", None

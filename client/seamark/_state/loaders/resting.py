@@ -5,13 +5,14 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from seamark._state.loaders.counters import counters_of, put_back_counters
-from seamark._state.loaders.orders import orders_of, put_back_orders
+from seamark._state.loaders.counters import LoaderContents, put_back_counters
+from seamark._state.loaders.orders import orders_among, put_back_orders
 
 
 def states_of(loaders: Mapping[str, object]) -> dict[str, Any]:
     """Returns the counters, RNG states and orders of each loader, by its name."""
-    return {name: (counters_of(loader), orders_of(loader)) for name, loader in loaders.items()}
+    found = {name: LoaderContents(loader) for name, loader in loaders.items()}
+    return {name: (contents.counters(), orders_among(contents.parts)) for name, contents in found.items()}
 
 
 def put_back_states(loaders: Mapping[str, object], saved: Mapping[str, Any]) -> None:

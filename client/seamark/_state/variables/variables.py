@@ -210,7 +210,6 @@ class Variables:
 
     def _write(self, room: Budget, kept: Callable[[], Iterable[torch.Tensor]], *, looks: bool) -> VariableWriter:
         baseline = self.baseline
-        addresses = functools.cache(lambda: {(local(each).data_ptr(), each.numel()) for each in kept()})
         position_of = functools.partial(self._position_of, is_quick=room is not WHOLE)
         followed = self.iterators.ids() if self.iterators and room is WHOLE else set()
         known = baseline.nodes.keys() & (followed | self._passes)
@@ -219,11 +218,13 @@ class Variables:
             if self.iterators and self.iterators.is_made_again(baseline.nodes[number].get()):
                 baseline.forget(number)
 
+        addresses = _once(lambda: {(local(each).data_ptr(), each.numel()) for each in kept()})
+
         def is_kept(tensor: torch.Tensor) -> bool:
             return bool(tensor.numel()) and (local(tensor).data_ptr(), tensor.numel()) in addresses()
 
-        taken = functools.cache(lambda: {address for address, _ in addresses()} | self._by_address.keys())
-        shared = functools.cache(lambda: {id(part) for _, part in self._parts_of_optimizers()})
+        taken = _once(lambda: {address for address, _ in addresses()} | self._by_address.keys())
+        shared = _once(lambda: {id(part) for _, part in self._parts_of_optimizers()})
         others = Others(is_kept, self._parameter_like, position_of, taken, shared)
         writer = VariableWriter(baseline, others, room)
         # This comes first, because a variable may refer to the items of a long container.
@@ -556,3 +557,15 @@ def _paths_in(saved: Mapping[str, Any]) -> Iterator[Path]:
             empty = ("left", "old") if len(path) == 1 else ("left",)
             yield from ((*path, part, key) for key, value in pairs if type(value) is not tuple or value[0] not in empty)
     yield from (path for path, node in saved["data"] if node[0] != "left")
+
+
+def _once[T](compute: Callable[[], T]) -> Callable[[], T]:
+    """Like ``functools.cache``, which takes too long to apply for a function that is made for each write."""
+    results: list[T] = []
+
+    def result() -> T:
+        if not results:
+            results.append(compute())
+        return results[0]
+
+    return result
