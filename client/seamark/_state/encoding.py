@@ -84,14 +84,14 @@ class _Packer:
             return _packed_int(value)  # type: ignore[arg-type]
         if kind is torch.Tensor:
             return self._tensor(value)
-        if isinstance(value, torch.Tensor):
-            raise self._error(_type_name(kind), "make it a plain tensor, as `detach` does with a parameter")
         if kind not in (list, tuple, dict, OrderedDict):
+            if isinstance(value, torch.Tensor):
+                raise self._error(_type_name(kind), "make it a plain tensor, as `detach` does with a parameter")
             raise self._error(_type_name(kind), "send tensors and plain data only")
         if len(self._path) == DEPTH_LIMIT:
             raise self._error("nested too deeply", f"{DEPTH_LIMIT} levels are allowed, and no cycle")
-        if isinstance(value, dict):
-            return self._mapping(value)
+        if kind is dict or kind is OrderedDict:
+            return self._mapping(value)  # type: ignore[arg-type]
         return [LIST if kind is list else TUPLE, *self._items(value)]  # type: ignore[arg-type]
 
     def _items(self, items: list[object] | tuple[object, ...]) -> list[object]:
@@ -99,11 +99,12 @@ class _Packer:
         kinds = set(map(type, items))
         if kinds <= _SCALARS or (kinds == {int} and min(items) >= -(2**63) and max(items) < 2**64):  # type: ignore
             return list(items)
-        converted = []
+        converted = list(items)
         self._path.append(0)
-        for index, item in enumerate(items):
-            self._path[-1] = index
-            converted.append(self.convert(item))
+        for index, item in enumerate(converted):
+            if type(item) not in _SCALARS:
+                self._path[-1] = index
+                converted[index] = self.convert(item)
         self._path.pop()
         return converted
 
@@ -119,7 +120,8 @@ class _Packer:
                 self._path.pop()
                 raise self._error(f"a dict with a key of type {_type_name(type(key))}", "keys are str or int")
             self._path[-1] = key
-            converted += (_packed_int(key) if type(key) is int else key, self.convert(item))
+            packed_key = _packed_int(key) if type(key) is int else key
+            converted += (packed_key, item if type(item) in _SCALARS else self.convert(item))
         self._path.pop()
         return converted
 

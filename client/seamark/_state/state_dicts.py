@@ -13,10 +13,13 @@ from torch import nn
 
 from seamark._torch.tensors import is_sharded, local, shard_of
 
+_UNCHANGED = frozenset({int, float, str, bool, type(None), torch.Tensor})
+"""The most common types that `to_builtin` returns as they are."""
+
 
 def to_builtin(state: Any) -> Any:
     """Returns ``state`` with sharded tensors replaced by local ones, and with built-in numbers and dicts."""
-    if type(state) in (int, float, str):
+    if type(state) in _UNCHANGED:
         return state
     if isinstance(state, dict):
         return {key: to_builtin(value) for key, value in state.items()}

@@ -108,6 +108,7 @@ class AttributeState:
             f"{owner}.{name}": value
             for owner, holder in self._holders.items()
             for name, value in vars(holder.thing).items()
+            if type(value) not in SCALARS
             # The loaders of Accelerate only pretend to be of that class.
             if issubclass(type(value), DataLoader) or issubclass(type(_base_loader(value)), DataLoader)
         }

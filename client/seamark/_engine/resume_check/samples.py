@@ -42,7 +42,8 @@ class Sample:
             for part in _readable_parts(tensor):
                 # An even stride would often meet the same column of each row.
                 stride = part.numel() // elements | 1
-                alike[part.device, part.dtype].append((number, part.reshape(-1)[::stride]))
+                flat = part.flatten()
+                alike[part.device, part.dtype].append((number, flat[::stride] if stride > 1 else flat))
         self._copies = [to_host(torch.cat([some for _, some in group]), events) for group in alike.values()]
         self._sizes = [[(number, some.nbytes) for number, some in group] for group in alike.values()]
 
@@ -66,11 +67,15 @@ class Sample:
         return math.hypot(*(copy.double().norm().item() for copy in self._copies if copy.is_floating_point()))
 
 
-def _readable_parts(tensor: Any) -> Iterator[torch.Tensor]:
-    if isinstance(tensor, torch.Tensor) and not torch.nn.parameter.is_lazy(tensor):
-        for part in plain_parts(local(tensor)):
-            if type(part) is torch.Tensor and (part.is_cpu or part.is_cuda) and has_memory(part) and part.numel():
-                yield part
+def _readable_parts(tensor: Any) -> list[torch.Tensor]:
+    if type(tensor) in (torch.Tensor, torch.nn.Parameter):
+        parts = [tensor.data]
+    elif isinstance(tensor, torch.Tensor) and not torch.nn.parameter.is_lazy(tensor):
+        parts = plain_parts(local(tensor))
+    else:
+        return []
+    plain = [part for part in parts if type(part) is torch.Tensor and (part.is_cpu or part.is_cuda)]
+    return [part for part in plain if has_memory(part) and part.numel()]
 
 
 def chosen_weights(optimizer: Any) -> list[torch.Tensor]:

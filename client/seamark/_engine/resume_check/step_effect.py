@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+from collections.abc import Iterable
 from typing import Any
 
 import torch
@@ -47,16 +48,15 @@ def _holders_of_copies(state: TrackedState) -> list[Any]:
     if state.variables is None:
         return []
     things = [thing for _, thing in state.variables.baseline.things((torch.Tensor, list, dict))]
-    weights = [*state.state.all_parameters(), *filter(_is_trained, things)]
+    trained = {id(thing): thing for thing in things if _is_trained(thing)}
+    weights = [*state.state.all_parameters(), *trained.values()]
     shapes = {weight.shape for weight in weights if not torch.nn.parameter.is_lazy(weight) and weight.dim()}
 
     def has_copies(holder: Any) -> bool:
-        tensors = _tensors_of(holder)
-        return any(
-            type(tensor) is torch.Tensor and not tensor.is_nested and tensor.shape in shapes for tensor in tensors
-        )
+        tensors = [member for member in _first_members(holder) if type(member) is torch.Tensor]
+        return not shapes.isdisjoint([tensor.shape for tensor in tensors if not tensor.is_nested])
 
-    return evenly_spaced([thing for thing in things if _is_trained(thing) or has_copies(thing)])
+    return evenly_spaced([thing for thing in things if id(thing) in trained or has_copies(thing)])
 
 
 def _is_trained(thing: Any) -> bool:
@@ -66,8 +66,12 @@ def _is_trained(thing: Any) -> bool:
 def _tensors_of(holder: Any) -> list[torch.Tensor]:
     if isinstance(holder, torch.nn.Module):
         return list(holder.parameters())
+    return [member for member in _first_members(holder) if isinstance(member, torch.Tensor)]
+
+
+def _first_members(holder: Any) -> Iterable[Any]:
     if isinstance(holder, torch.Tensor):
         return [holder]
     # A subclass may run code of the script when it is read.
     members = dict.values(holder) if isinstance(holder, dict) else list.__iter__(holder)
-    return [member for member in itertools.islice(members, MOST_WEIGHTS) if isinstance(member, torch.Tensor)]
+    return itertools.islice(members, MOST_WEIGHTS)
