@@ -50,12 +50,14 @@ class StateReader:
     Args:
         directory: the checkpoint directory.
         parts: each rank's coordinates in the device mesh.
+        is_shared: whether several hosts are known to see the same directory.
     """
 
-    def __init__(self, directory: StateDirectory, parts: list[Shard]) -> None:
+    def __init__(self, directory: StateDirectory, parts: list[Shard], *, is_shared: bool = False) -> None:
         self._rank = own_rank()
         self._shards = self._parts = parts
         self._directory = directory
+        self._is_shared = is_shared or directory.has_manifests
         self.left_out: dict[int, list[Shard]] = {}
         """The incomplete steps that were skipped, newest first, each with the parts that it should have had."""
 
@@ -97,7 +99,7 @@ class StateReader:
         latest = max([*(of_snapshots - begun), *([*self.left_out, *of_snapshots] if is_new_job else ())], default=0)
         if self._rank == 0 and latest > (first := newest.step if newest else 0):
             # A checkpoint is divided only if the hosts share its directory.
-            cause = "That" if self._directory.has_manifests or latest in begun else f"{LIKELY_CAUSE}, or that"
+            cause = "That" if self._is_shared or latest in begun else f"{LIKELY_CAUSE}, or that"
             tell_user(
                 f"{self._directory.path} has only parts of step {latest}, so training starts at step {first}. "
                 f"{cause} save was cut off or damaged"
