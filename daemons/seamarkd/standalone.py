@@ -18,6 +18,7 @@ import tempfile
 import threading
 import time
 from abc import ABC, abstractmethod
+from functools import partial
 from pathlib import Path
 from typing import Any, Self
 
@@ -37,7 +38,6 @@ from seamarkd.agent.host.leftovers import Leftovers, keepers
 from seamarkd.agent.host.log_limits import LogLimits
 from seamarkd.agent.host.log_spool import LogSpools
 from seamarkd.agent.host.state_directory import JobRecords
-from seamarkd.agent.rules.state import Node
 from seamarkd.agent.shell import AgentShell
 from seamarkd.common.worker_exits import longest_stop
 from seamarkd.config.directories import keep_from_cleaners, private, private_unless_disk_full, run_directory_with_room
@@ -152,6 +152,9 @@ class EmbeddedDaemons(ABC):
     def __exit__(self, *exception: object) -> None:
         if not self._loop.is_closed():
             self._loop.call_soon_threadsafe(self._stopping.set)
+        self._wait_for_end()
+
+    def _wait_for_end(self) -> None:
         self._thread.join(STOP_TIMEOUT + longest_stop(self._spec.env))
 
     def _main(self) -> None:
@@ -217,19 +220,34 @@ class JoinedAgent(EmbeddedDaemons):
 
     refusal = ""
     farewell: tuple[str, float] | None = None
-    _node: Node | None = None
+    _shell: AgentShell | None = None
+    _is_save_unlimited = False
 
     @property
     def runs_unwrapped_ranks(self) -> bool:
         """Whether ranks run on this host that can recover only by a restart of the whole job."""
-        jobs = list(self._node.jobs.values()) if self._node is not None else []
+        jobs = list(self._shell.core.node.jobs.values()) if self._shell is not None else []
         return any(job.workers and not job.wrapped and not job.spec.independent for job in jobs)
+
+    def set_save_limit(self, *, is_unlimited: bool) -> None:
+        """Lets the emergency checkpoint take as long as it makes progress, or restores its time limit."""
+        if self._shell is None or is_unlimited == self._is_save_unlimited:
+            return
+        self._is_save_unlimited = is_unlimited
+        # The loop is closed if the agent has ended.
+        with contextlib.suppress(RuntimeError):
+            self._loop.call_soon_threadsafe(partial(self._shell.set_save_limit, is_unlimited=is_unlimited))
+
+    def _wait_for_end(self) -> None:
+        while self._is_save_unlimited and self._thread.is_alive():
+            self._thread.join(POLL)
+        super()._wait_for_end()
 
     async def _serve(self, context: zmq.Context[Any]) -> None:
         assert self._host is not None
         # The hosts may share their state directory, so this agent keeps no record there.
         agent = await self._start_agent(context, self._host.rendezvous.addresses(), private(self._run / "logs"))
-        self._node = agent.core.node
+        self._shell = agent
         report_unexpected("the agent", agent.failed)
         agent.name_taken.add_done_callback(lambda why: setattr(self, "refusal", why.result()))
         self._serving.set()

@@ -224,6 +224,11 @@ class AgentShell:
         self._availability.forget()
         await self.shut_down(0.0)
 
+    def set_save_limit(self, *, is_unlimited: bool) -> None:
+        """Lifts or restores the time limit of this node's emergency checkpoints that make progress."""
+        for job, _ in self._jobs.items():
+            self._tasks.spawn(self._stopper.set_save_limit(job, is_unlimited=is_unlimited))
+
     async def give_way(self) -> None:
         """Shuts down without reporting worker exits, because another host has taken this node's name and ranks."""
         self._sockets.close()

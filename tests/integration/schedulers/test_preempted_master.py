@@ -8,6 +8,8 @@ import signal
 import pytest
 
 from seamark._protocol.messages import ALL_RESTARTED
+from seamarkd.common.worker_exits import longest_stop
+from seamarkd.standalone import STOP_TIMEOUT
 from support.host_commands import IN_POD, finish, hosts_of_a_job, said
 from support.spot_machines import SCRIPT, result_in, saved_steps
 from support.standalone import torchrun
@@ -21,6 +23,24 @@ print("HERE", flush=True)
 while os.path.exists(os.environ["NODE_HOLD"]):
     time.sleep(0.05)
 """
+SLOW_STORAGE = """
+import os, sys, threading, time
+slow = os.path.join(os.environ["TMPDIR"], "slow")
+
+def make_progress():
+    while True:
+        with open(os.devnull, "wb") as nowhere:
+            nowhere.write(bytes(1 << 20))
+        time.sleep(0.1)
+
+if "seamark._storage.last_save" in sys.orig_argv and os.path.exists(slow):
+    threading.Thread(target=make_progress, daemon=True).start()
+    with open(slow, "ab", buffering=0) as seconds:
+        while os.path.exists(slow):
+            time.sleep(1)
+            seconds.write(b".")
+"""
+"""A ``sitecustomize`` that keeps the emergency checkpoint writer busy while its machine has the file ``slow``."""
 
 
 @pytest.fixture
@@ -71,6 +91,52 @@ def test_no_step_is_lost_or_repeated_in_whatever_order_the_pods_end(trainer, tmp
     assert finish(master, other) == [0, 0]
     assert done + master.steps() == list(range(1, 601))
     assert result_in(master.text) == result_in(other.text) == result_in(torchrun(SCRIPT))
+
+
+@pytest.fixture
+def slow_survivor(tmp_path, monkeypatch):
+    """Yields a function that starts a pod, a master, and another pod whose emergency checkpoint takes long."""
+    monkeypatch.setenv("EPOCHS", "4")
+    (site := tmp_path / "site").mkdir()
+    (site / "sitecustomize.py").write_text(SLOW_STORAGE)
+    with hosts_of_a_job(tmp_path, SCRIPT, PYTHONPATH=str(site), SEAMARK_SAVE_TIMEOUT="2", **IN_POD) as start:
+        master = start(0, every="never")
+        other = start(1, every="never")
+        (other.home / "slow").touch()
+        master.train(15)
+        yield lambda rank: start(rank, every="never"), master, other
+
+
+@pytest.mark.parametrize("how", ["lost", "preempted"])
+def test_a_host_that_outlives_its_master_saves_for_as_long_as_it_makes_progress(slow_survivor, how):
+    start, master, other = slow_survivor
+    if how == "lost":
+        master.close()
+    else:
+        master.preempt()
+    master = start(0)
+    if how == "lost":
+        said(other, "the master was replaced")
+    slow = other.home / "slow"
+    seconds = slow.stat().st_size + STOP_TIMEOUT + longest_stop(other.env) + 5
+    other.wait(lambda: slow.stat().st_size > seconds, 300)
+    assert not master.steps()
+    slow.unlink()
+    assert master.wait(master.steps)[0] > 1
+    assert finish(master, other) == [0, 0]
+    assert result_in(master.text) == result_in(torchrun(SCRIPT))
+    assert "don't share" not in master.text
+
+
+@pytest.mark.parametrize(("number", "code"), [(signal.SIGTERM, 143), (signal.SIGINT, 130)])
+def test_a_signal_limits_the_save_of_a_host_that_has_outlived_its_master(slow_survivor, number, code):
+    start, master, other = slow_survivor
+    master.close()
+    master = start(0)
+    said(other, "the master was replaced")
+    other.job.send_signal(number)
+    assert other.job.wait(120) == code, other.text
+    assert not master.steps()
 
 
 def test_each_new_master_knows_all_restarts_of_the_run(trainer):

@@ -200,7 +200,7 @@ class KeeperClient:
         request = {"type": "stop", "grace": grace, "final": final, "hasty": hasty, "save": save, "interrupt": interrupt}
         request["succeeded"] = succeeded
         if not final:
-            return list((await self.connection.ask(request, timeout)).message["left"])
+            return list((await self._ask_to_stop(request, timeout))["left"])
         self.connection.expect_close()
         pidfd: int | None
         try:
@@ -211,7 +211,7 @@ class KeeperClient:
             # There is no free file descriptor. The end of the connection is almost as good a sign.
             pidfd = None
         try:
-            answer = (await self.connection.ask(request, timeout)).message
+            answer = await self._ask_to_stop(request, timeout)
             left = list(answer["left"])
             self.unsaved = answer["unsaved"]
             if not await self._ended(pidfd, timeout):
@@ -232,6 +232,14 @@ class KeeperClient:
 
     async def _ask(self, request: Message) -> Message:
         return (await self.connection.ask(request, REQUEST_TIMEOUT)).message
+
+    async def _ask_to_stop(self, request: Message, timeout: float) -> Message:
+        """Returns the last answer to a stop. Each report of the writer's progress starts the ``timeout`` again."""
+        with self.connection.request(request) as answers:
+            while True:
+                answer = (await next_answer(answers, request, timeout)).message
+                if answer["type"] != "saving":
+                    return answer
 
     async def _start(self, request: Message) -> ProcessHandle:
         try:

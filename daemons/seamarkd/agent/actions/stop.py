@@ -127,6 +127,10 @@ class Stopper:
         """Starts or cancels the emergency checkpoint of a job that waits for a host."""
         await self._tell_writer(job, waiting=waits)
 
+    async def set_save_limit(self, job: str, *, is_unlimited: bool) -> None:
+        """Lifts or restores the time limit of an emergency checkpoint that makes progress."""
+        await self._tell_writer(job, unlimited=is_unlimited)
+
     def must_save(self, job: str, running: RunningJob) -> bool:
         """Whether the job's snapshots must be saved before their memory is freed."""
         return self._core.stops.wants_save(job) and has_save_order(running.memory)

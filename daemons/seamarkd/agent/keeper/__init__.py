@@ -22,6 +22,8 @@ descriptor comes with a short packet.
                                                     then the keeper ends
     writer {env | grace | skip | waiting}           writer; sets its environment, starts it before a stop, ends it, or
                                                     starts and ends it for a job that waits for a host
+    writer {unlimited}                              writer; lifts or restores its time limit. Without a limit, each
+                                                    period of progress is reported to a stop as saving
     imports                                         imports + a file with a worker's imports, unless it is importing
     warm {workers, imports}                         warming; standby processes for expected workers make these imports
     spares                                          spares {ready}

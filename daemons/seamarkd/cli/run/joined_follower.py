@@ -61,6 +61,9 @@ class JoinedFollower(Follower):
 
     is_leaving = False
     _is_between_masters = False
+    _is_master_preempted = False
+    _limit_save: Callable[[], None] | None = None
+    """Restores the time limit of the emergency checkpoint, once this host has an agent."""
     _is_interrupted = False
     """Whether Ctrl-C was pressed between two masters."""
     _no_successor = ""
@@ -106,15 +109,20 @@ class JoinedFollower(Follower):
         self._copy.observe(status)
         # The agent starts only now that the coordinator has compared this host's command with the job's.
         self._agent = self._make_agent()
+        self._limit_save = partial(self._agent.set_save_limit, is_unlimited=False)
         try:
             with self._agent, self._watch_for_notice():
                 status = super()._follow(status)
                 self._agent.farewell = ("the job has ended", 0.0)
+                self._follow_master(is_gone=status.awaits_master)
                 # The master stays until this host's agent has left.
                 if status.awaits_master and not self._must_end:
                     self._copy.complete(status)
-        except (LeftJob, NewMaster, UnreachableError):
+        except (LeftJob, NewMaster, UnreachableError) as error:
             if not self.is_leaving and not self.was_terminated:
+                if isinstance(error, NewMaster) and self._must_end:
+                    # Ctrl-C was pressed while this host saved, and no master has heard of it.
+                    raise KeyboardInterrupt from None
                 raise
             # The job may have ended while this host's ranks were saving.
             while message := self._coordinator.receive(0.0):
@@ -136,6 +144,13 @@ class JoinedFollower(Follower):
     @property
     def _must_end(self) -> bool:
         return self.is_leaving or self._is_interrupted or self._signals.wants_stop
+
+    def _follow_master(self, *, is_gone: bool) -> None:
+        """Lifts the time limit of the emergency checkpoint while the master is gone and this host stays.
+
+        The next master's job resumes from that checkpoint, and this host may have the only copy of the state.
+        """
+        self._agent.set_save_limit(is_unlimited=is_gone and not self._must_end)
 
     def _wait_for_successor(self) -> None:
         """Raises `NewMaster` once the master that has left is replaced, and returns at a signal or the time limit.
@@ -167,6 +182,7 @@ class JoinedFollower(Follower):
 
     def _show(self, status: JobStatus) -> None:
         self._has_snapshots = status.tracked
+        self._is_master_preempted = status.awaits_master
         self._copy.observe(status)
         super()._show(status)
 
@@ -182,6 +198,7 @@ class JoinedFollower(Follower):
         is_silent = silence > FOLLOW_INTERVAL + 1.0
         if self._agent.refusal:
             raise NameTaken
+        self._follow_master(is_gone=is_silent or self._is_master_preempted)
         if self.is_leaving:
             self._agent.farewell = None if is_silent else self._farewell
             raise LeftJob
@@ -205,6 +222,8 @@ class JoinedFollower(Follower):
             self._is_interrupted |= signum == signal.SIGINT
         else:
             super()._on_signal(signum, frame)
+        if self._must_end and self._limit_save:
+            self._limit_save()
 
     def _watch_for_notice(self) -> contextlib.AbstractContextManager[object]:
         if not self._notice_source:

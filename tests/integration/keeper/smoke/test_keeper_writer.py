@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from seamarkd.agent.actions import keeper_client
 from support.keepers import Session, environment, keeper, play, running
 from support.standalone import until
 
@@ -147,5 +148,48 @@ def test_a_writer_that_makes_progress_gets_its_time_again(tmp_path: Path, code: 
             os.kill(worker, signal.SIGKILL)
             await stop
             assert "within 0.4 s" in session.client.unsaved
+
+    play(scenario())
+
+
+SLOW_WRITER = f"""
+import os, sys, time
+with open("writer.log", "a", buffering=1) as log:
+    print(os.getpid(), file=log)
+    while not os.path.exists("stalls"):
+        {WRITES}
+        print("wrote", file=log)
+        time.sleep(0.02)
+time.sleep(100)
+"""
+
+
+@pytest.mark.parametrize("end", ["limit", "stall", "no agent"])
+def test_a_writer_without_a_limit_runs_while_it_makes_progress(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, end: str
+) -> None:
+    monkeypatch.setattr(keeper_client, "STOP_TIMEOUT", 0.0)
+
+    async def scenario() -> None:
+        async with job(tmp_path, timeout="0.3") as (session, _):
+            (tmp_path / "seamark/_storage/last_save.py").write_text(SLOW_WRITER)
+            await session.client.tell_writer(waiting=True)
+            writer = int((await session.printed("writer"))[0])
+            await session.client.tell_writer(unlimited=True)
+            stop = asyncio.ensure_future(session.client.stop(0, save_timeout=4.5))
+            await until(lambda: stop.done() or session.log("writer").read_text().count("wrote") > 250, "many periods")
+            assert (stop.done(), running(writer)) == (False, True)
+            if end == "limit":
+                await session.client.tell_writer(unlimited=False)
+            elif end == "stall":
+                (tmp_path / "stalls").touch()
+            else:
+                stop.cancel()
+                session.client.close()
+            await until(lambda: not running(session.client.ready.pid), "the keeper's end")
+            assert not running(writer)
+            if end != "no agent":
+                assert await stop == []
+                assert "did not end within" in session.client.unsaved
 
     play(scenario())

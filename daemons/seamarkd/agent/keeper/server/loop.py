@@ -140,7 +140,9 @@ class Keeper:
             self._reap()
             now = time.monotonic()
             self._watch_endings(now)
-            self._writer.tick(now)
+            if self._writer.tick(now):
+                for connection, request in self._stop_requests:
+                    connection.send({"type": "saving", "id": request})
             self._run_ready_workers(now)
             signals, self._signals = self._signals, set()
             if signal.SIGHUP in signals:
@@ -243,6 +245,8 @@ class Keeper:
         connection.close()
         if connection is self._agent:
             self._agent = None
+            # The next run waits only for a limited time until this fork server has ended.
+            self._writer.is_unlimited = False
             if self._linger is not None:
                 self._stop_without_agent_at = time.monotonic() + self._linger
 
@@ -434,6 +438,8 @@ class Keeper:
             self._writer.env = environment(request)
         elif "waiting" in request:
             self._writer.set_waiting(time.monotonic(), flag(request, "waiting"))
+        elif "unlimited" in request:
+            self._writer.is_unlimited = flag(request, "unlimited")
         elif flag(request, "skip"):
             self._writer.skip(time.monotonic())
         else:

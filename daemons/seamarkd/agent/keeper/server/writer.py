@@ -45,6 +45,7 @@ class Writer:
         pids: the running writer, and those that were killed and have not ended. Each leads a process group.
         deadline: when to call `tick`.
         problem: why the emergency checkpoint may be missing.
+        is_unlimited: whether the final writer may run for as long as it makes progress, and not only `SAVE_PERIODS`.
     """
 
     def __init__(self, env: Mapping[str, str], code: JobCode, memory: int | None) -> None:
@@ -53,10 +54,12 @@ class Writer:
         self.pids: set[int] = set()
         self.deadline: float | None = None
         self.problem = ""
+        self.is_unlimited = False
         self._code = code
         self._memory = memory
         self._module = MODULE
         self._pid = self._written = self._periods = 0
+        self._most_periods = SAVE_PERIODS
         self._stdin: int | None = None
         self._is_last = False
         """Whether the job is ending on this node, so that no further writer will be started."""
@@ -118,25 +121,30 @@ class Writer:
             if self._start():
                 self.deadline = now + self.timeout
 
-    def tick(self, now: float) -> None:
-        if self.deadline is not None and now >= self.deadline:
-            if self._pid and self._is_last and self._makes_progress():
-                self.deadline = now + self.timeout
-                return
-            self.deadline = None
-            if self._pid and self._is_last:
-                self._failed(
-                    f"did not end within {self._periods * self.timeout:g} s: check the disk, or raise "
-                    f"{job_settings.SAVE_TIMEOUT}"
-                )
-            self._kill(now)
+    def tick(self, now: float) -> bool:
+        """Kill the writer at its deadline, or grant it another period. Returns whether its time limit has moved."""
+        if self.deadline is None or now < self.deadline:
+            return False
+        if self._pid and self._is_last and self._makes_progress():
+            self.deadline = now + self.timeout
+            return self.is_unlimited
+        self.deadline = None
+        if self._pid and self._is_last:
+            self._failed(
+                f"did not end within {self._periods * self.timeout:g} s: check the disk, or raise "
+                f"{job_settings.SAVE_TIMEOUT}"
+            )
+        self._kill(now)
+        return False
 
     def _makes_progress(self) -> bool:
         before, self._periods = self._written, self._periods + 1
+        if self.is_unlimited:
+            self._most_periods = self._periods + SAVE_PERIODS
         with contextlib.suppress(OSError):
             # A slow bucket may need several periods for the chunks that the writer has passed to its transfer process.
             self._written = sum(map(_bytes_written, [self._pid, *descendants(self._pid)]))
-        return self._written >= before + LEAST_PROGRESS and self._periods < SAVE_PERIODS
+        return self._written >= before + LEAST_PROGRESS and self._periods < self._most_periods
 
     def reaped(self, pid: int, status: int) -> None:
         """Handle a child's exit if it was a writer. `status` is the exit code, or the negated signal number."""
