@@ -1,8 +1,6 @@
 """The lines of several ranks and of other writers in one file, across attempts. No process is started."""
 
-import cProfile
 import os
-import pstats
 import random
 import shutil
 import time
@@ -20,6 +18,7 @@ from seamark._migrations import tails
 from seamark._objects.mount import Mount
 from seamark._state.known_losses import forget_losses, known_losses
 from seamark._worker.host.host_memory import HostMemory
+from support.call_counts import count_calls
 
 
 class Rank:
@@ -295,10 +294,9 @@ def test_the_calls_of_a_resume_grow_with_the_number_of_logs_and_no_faster(job, t
                 rank.path = str(path)
                 rank.write(f"step {step}")
         rank = Rank(home, 0, "second", HostMemory.private())
-        with cProfile.Profile() as profile:
-            rank.resume(snapshot)
+        calls = count_calls(lambda: rank.resume(snapshot))
         assert {path.read_text() for path in paths} == {"step 0\nstep 1\n"}
-        return pstats.Stats(profile).total_calls
+        return calls
 
     assert calls_for(40) < 4.2 * calls_for(10)
 

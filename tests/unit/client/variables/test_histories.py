@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import cProfile
 import tracemalloc
 
 import numpy as np
@@ -11,6 +10,7 @@ import torch
 
 from seamark._state.encoding import from_bytes, to_bytes
 from seamark._state.variables.writer import VariableWriter
+from support.call_counts import count_calls
 from support.variables import fresh_process, variables_of
 
 pytestmark = pytest.mark.usefixtures(fresh_process.__name__)
@@ -49,9 +49,7 @@ def test_a_further_row_takes_few_calls(row: str, most: int) -> None:
     def calls(count: int) -> int:
         saving, _ = history_of(row, count)
         saving.small()
-        with cProfile.Profile() as profile:
-            to_bytes(saving.small())
-        return sum(each.callcount for each in profile.getstats())
+        return count_calls(lambda: to_bytes(saving.small()))
 
     assert (calls(200) - calls(100)) // 100 <= most
 
