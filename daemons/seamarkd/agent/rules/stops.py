@@ -75,7 +75,9 @@ class Stops:
         if job is None:
             return []
         self._handed_over.add(job_name)
-        return self._release(job)
+        # A new agent may learn that the job goes on before it has found the hand-over.
+        skip = [SkipSave(job_name)] if job.stopping and job.stopping.goes_on else []
+        return [*skip, *self._release(job)]
 
     def has_handed_over(self, job_name: str) -> bool:
         """Whether `handed_over` was called during the job's present stop."""

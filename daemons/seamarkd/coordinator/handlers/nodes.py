@@ -112,13 +112,17 @@ class Nodes:
             for job in (cluster.jobs[name] for name in cluster.jobs_on(hello.node)):
                 if job.state == "RUNNING":
                     job.texts.say(f"node {hello.node} drains: {hello.draining}")
-            return [*effects, *self._shards.drain(hello.node)]
-        effects += self._use_free_slots(now)
+            effects += self._shards.drain(hello.node)
+        else:
+            effects += self._use_free_slots(now)
         for job in cluster.jobs.values():
             # A newer job of this name may run there, of which this coordinator has not heard yet.
             is_clear = not tell_jobs and job.spec.name not in cluster.reserved
+            # A node that drains ends its jobs by itself, but may have missed that its write is no longer needed.
+            needs_order = not hello.draining or job.state in ("STARTING", "RUNNING")
             if (
                 is_clear
+                and needs_order
                 and hello.node in job.places.former_nodes
                 and (job.state in ENDED or not _is_on(job, hello.node))
             ):
