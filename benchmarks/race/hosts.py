@@ -89,7 +89,7 @@ class RaceHost:
 
     @property
     def exit_code(self) -> int | None:
-        """That of the launcher, if it has ended by itself."""
+        """The exit code of the launcher, if it has ended by itself."""
         return None if self._process is None else self._process.poll()
 
     def terminate(self) -> None:

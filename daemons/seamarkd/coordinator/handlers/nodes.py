@@ -118,7 +118,7 @@ class Nodes:
         for job in cluster.jobs.values():
             # A newer job of this name may run there, of which this coordinator has not heard yet.
             is_clear = not tell_jobs and job.spec.name not in cluster.reserved
-            # A node that drains ends its jobs by itself, but may have missed that its write is no longer needed.
+            # A draining node stops its jobs itself, but may have missed the order to skip its emergency checkpoint.
             needs_order = not hello.draining or job.state in ("STARTING", "RUNNING")
             if (
                 is_clear

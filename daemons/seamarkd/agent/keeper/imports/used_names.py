@@ -19,7 +19,7 @@ from ..shared import source_files
 from .import_log import is_standard
 
 EVERYTHING = "*"
-"""Stands for all names, once they are no longer collected."""
+"""The wildcard that marks every name as used, once the recording of names has stopped."""
 INDIRECT = "."
 """Prefix of the names in the standard library and in Seamark. That code reaches a package only through its objects."""
 TOOL = 5
