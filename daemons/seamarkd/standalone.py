@@ -18,6 +18,7 @@ import tempfile
 import threading
 import time
 from abc import ABC, abstractmethod
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from typing import Any, Self
@@ -32,6 +33,7 @@ from seamark._protocol import keys
 from seamark._protocol.keys import Key
 from seamark._protocol.messages import JobSpec
 from seamark._protocol.sockets import IPC_PATH_LIMIT
+from seamarkd.agent.actions.keepers import Predecessor
 from seamarkd.agent.actions.sockets import NotThisHostError
 from seamarkd.agent.health import HealthChecks
 from seamarkd.agent.host.leftovers import Leftovers, keepers
@@ -150,12 +152,21 @@ class EmbeddedDaemons(ABC):
         return self
 
     def __exit__(self, *exception: object) -> None:
-        if not self._loop.is_closed():
-            self._loop.call_soon_threadsafe(self._stopping.set)
-        self._wait_for_end()
+        self.stop()
+        self.wait_for_end()
 
-    def _wait_for_end(self) -> None:
+    def stop(self) -> None:
+        """Tells the daemons to end."""
+        self._call_soon(self._stopping.set)
+
+    def wait_for_end(self) -> None:
+        """Blocks until they have ended, or for as long as a job's stop may take."""
         self._thread.join(STOP_TIMEOUT + longest_stop(self._spec.env))
+
+    def _call_soon(self, action: Callable[[], None]) -> None:
+        # The loop is closed if the daemons have ended.
+        with contextlib.suppress(RuntimeError):
+            self._loop.call_soon_threadsafe(action)
 
     def _main(self) -> None:
         context: zmq.Context[Any] = zmq.Context()
@@ -173,7 +184,13 @@ class EmbeddedDaemons(ABC):
     async def _serve(self, context: zmq.Context[Any]) -> None:
         """Starts the daemons, sets ``_serving``, and ends them once ``_stopping`` is set."""
 
-    async def _start_agent(self, context: zmq.Context[Any], addresses: tuple[str, str, str], jobs: Path) -> AgentShell:
+    async def _start_agent(
+        self,
+        context: zmq.Context[Any],
+        addresses: tuple[str, str, str],
+        jobs: Path,
+        predecessor: Predecessor | None = None,
+    ) -> AgentShell:
         host = self._host
         lighthouse, events, coordinator = addresses
         key = host.keys.member(host.incarnation) if host else None
@@ -195,6 +212,7 @@ class EmbeddedDaemons(ABC):
             logs=LogLimits(jobs_directory=str(jobs)),
             spools=self._spools,
             local_command=self._spec if host else None,
+            predecessor=predecessor,
         )
         try:
             await agent.start()
@@ -216,12 +234,21 @@ class JoinedAgent(EmbeddedDaemons):
     Attributes:
         refusal: why the coordinator does not accept this node's name; empty if it does.
         farewell: the agent's reason for leaving and the seconds that ranks get to save. None if the master is gone.
+        predecessor: the job of the previous master, if this agent's job continues it. Set it before the block.
+        outlives_block: whether the end of the ``with`` block only stops the agent, and does not wait for it.
     """
 
     refusal = ""
     farewell: tuple[str, float] | None = None
+    predecessor: Predecessor | None = None
+    outlives_block = False
     _shell: AgentShell | None = None
     _is_save_unlimited = False
+
+    def __exit__(self, *exception: object) -> None:
+        self.stop()
+        if not self.outlives_block:
+            self.wait_for_end()
 
     @property
     def runs_unwrapped_ranks(self) -> bool:
@@ -234,19 +261,35 @@ class JoinedAgent(EmbeddedDaemons):
         if self._shell is None or is_unlimited == self._is_save_unlimited:
             return
         self._is_save_unlimited = is_unlimited
-        # The loop is closed if the agent has ended.
-        with contextlib.suppress(RuntimeError):
-            self._loop.call_soon_threadsafe(partial(self._shell.set_save_limit, is_unlimited=is_unlimited))
+        self._call_soon(partial(self._shell.set_save_limit, is_unlimited=is_unlimited))
 
-    def _wait_for_end(self) -> None:
-        while self._is_save_unlimited and self._thread.is_alive():
+    def skip_save(self) -> None:
+        """Cancels the emergency checkpoint."""
+        if self._shell is not None:
+            self._call_soon(self._shell.skip_saves)
+
+    def open_memory(self) -> tuple[JobSpec, int] | None:
+        """Returns the job as its master has ordered it, with a descriptor of its memory."""
+        if self._shell is None or self._loop.is_closed():
+            return None
+        return asyncio.run_coroutine_threadsafe(self._shell.open_memory(), self._loop).result()
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether the agent has ended."""
+        return not self._thread.is_alive()
+
+    def wait_for_end(self) -> None:
+        """As in the base class, but an emergency checkpoint without a time limit may take longer."""
+        while self._is_save_unlimited and not self.has_ended:
             self._thread.join(POLL)
-        super()._wait_for_end()
+        super().wait_for_end()
 
     async def _serve(self, context: zmq.Context[Any]) -> None:
         assert self._host is not None
         # The hosts may share their state directory, so this agent keeps no record there.
-        agent = await self._start_agent(context, self._host.rendezvous.addresses(), private(self._run / "logs"))
+        logs = private(self._run / "logs")
+        agent = await self._start_agent(context, self._host.rendezvous.addresses(), logs, self.predecessor)
         self._shell = agent
         report_unexpected("the agent", agent.failed)
         agent.name_taken.add_done_callback(lambda why: setattr(self, "refusal", why.result()))

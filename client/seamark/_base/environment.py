@@ -14,6 +14,11 @@ JOB = "SEAMARK_JOB"
 MEMBER = "SEAMARK_MEMBER"
 INCARNATION = "SEAMARK_INCARNATION"
 GENERATION = "SEAMARK_GENERATION"
+FIRST_JOB = "SEAMARK_FIRST_JOB"
+EARLIER_MASTERS = "SEAMARK_EARLIER_MASTERS"
+"""Set if a job continues that of a lost master: the job's name under its first master, and the masters it has lost."""
+GENERATIONS_PER_MASTER = 1_000_000
+"""Each master counts generations from 0, and its successor can't know how far it got."""
 NODE = "SEAMARK_NODE"
 ALONE = "SEAMARK_ALONE"
 """Set if the worker has an agent of its own (``seamark.autorestart``). Then it sends its node's name when it joins."""
@@ -100,6 +105,16 @@ STORE = "SEAMARK_STORE"
 def for_helper(environ: Mapping[str, str]) -> dict[str, str]:
     """Returns the variables for a Python program of Seamark's own, which must not be taken for a script."""
     return {name: value for name, value in environ.items() if name not in (WORKER, VERIFY_RUN)}
+
+
+def earlier_masters() -> int:
+    """Returns how many masters this process's job has lost, and has gone on from memory."""
+    return int(os.environ.get(EARLIER_MASTERS, 0))
+
+
+def attempt_number() -> int:
+    """Returns a number that is 0 at the job's first start, and higher after each restart, also under a new master."""
+    return earlier_masters() * GENERATIONS_PER_MASTER + int(os.environ.get(GENERATION, 0))
 
 
 class DrillStage(StrEnum):

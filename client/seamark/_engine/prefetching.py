@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable
 
-from seamark._base.environment import GENERATION, JOB, RESUME_STEP, STORE
+from seamark._base.environment import JOB, RESUME_STEP, STORE, attempt_number
 from seamark._storage.prefetch.neighbours import PARCEL as PARCEL
 from seamark._storage.prefetch.neighbours import fetch_parcels
 from seamark._storage.prefetch.order import PrefetchOrder, start_prefetch
@@ -37,9 +37,9 @@ def _order_for(rank_set: int) -> PrefetchOrder:
     environ = os.environ
     host = int(environ.get("GROUP_RANK", environ.get("NODE_RANK", 0)))
     hosts = int(environ.get("GROUP_WORLD_SIZE", environ.get("NNODES", 1)))
-    return PrefetchOrder(f"{environ.get(JOB)}/{environ.get(GENERATION, 0)}/{rank_set}", host, hosts)
+    return PrefetchOrder(f"{environ.get(JOB)}/{attempt_number()}/{rank_set}", host, hosts)
 
 
 def _may_have_new_host(order: PrefetchOrder) -> bool:
     """After a restart, no host can tell whether another one is new."""
-    return order.hosts > 1 and int(os.environ.get(GENERATION, 0)) > 0
+    return order.hosts > 1 and attempt_number() > 0

@@ -16,6 +16,7 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from seamark._base import urls
+from seamark._base.environment import earlier_masters
 from seamark._checkpoint_files.job_lock import WrongDirectory, new_job_label, unlock_all
 from seamark._objects.locations import problem_with, store_at
 from seamark._state.random_numbers import get_random_numbers, put_back_random_numbers
@@ -48,6 +49,7 @@ class Training(NamedTuple):
         has_ended: whether the loop has reached its last step.
         hosts: the hosts that were checked for shared access to the directory.
         is_shared: whether all of them have it.
+        masters: how many masters the job had lost when it last took the directory over.
     """
 
     number: int
@@ -58,6 +60,7 @@ class Training(NamedTuple):
     has_ended: bool = False
     hosts: tuple[str, ...] = ()
     is_shared: bool = True
+    masters: int = 0
 
 
 class Known(NamedTuple):
@@ -160,13 +163,15 @@ class OpenTraining:
             os.path.join(found[0] if is_as_named else training.directory, *inner) for found in (given, paths)
         )
         self.memory = self._memory_of(training)
+        self._known = known
+        self._training = training._replace(masters=earlier_masters())
         if self._is_new:
             unlock_all()
         if own_rank() == 0:
             # A job that has lost all its hosts can't tell their locks from those of another job.
-            open_directory(self.directory).lock(
-                known.job, is_checked=bool(known.trainings) or not after_restart, is_new=self._is_new
-            )
+            is_checked = bool(known.trainings) or not after_restart
+            takes_over = self._is_new or training.masters != earlier_masters()
+            open_directory(self.directory).lock(self.job, is_checked=is_checked, is_new=takes_over)
             if not is_as_named:
                 tell_user(
                     f"after a restart, {call} got a different directory than before. Its state stays in "
@@ -178,7 +183,6 @@ class OpenTraining:
                     f"an earlier training run of this job has used {given[0]}, so {call} begins another one, which "
                     f"is saved in {self.directory}. To continue the earlier run, use the same object again"
                 )
-        self._known, self._training = known, training
         self._finished = self.memory.area(f"{FINISHED}{own_rank()}") if self.memory else None
         self.finished = self._finished.map_numbers() if self._finished else [0.0, 0.0]
         """The fields of `Finished` in the host's memory. An idle step writes them in place of `note_finished`."""
@@ -206,10 +210,11 @@ class OpenTraining:
 
     def begin(self) -> None:
         """Registers the run. Call it after a collective, which proves that rank 0 accepted the directory."""
-        open_directory(self.directory).lock(self._known.job, is_checked=False)
+        open_directory(self.directory).lock(self.job, is_checked=False)
         if self.directory:
-            SaveNotes(self.memory, own_rank()).order(urls.absolute(self.directory), self._on_rank_0, self._known.job)
             self._check_hosts()
+            notes = SaveNotes(self.memory, own_rank())
+            notes.order(urls.absolute(self.directory), self._on_rank_0, self.job, is_shared=self.is_shared)
         if self._training not in self._known.trainings:
             self._known = self._known.updated(self._training)
         self._write(self._known)
@@ -249,8 +254,12 @@ class OpenTraining:
 
     @property
     def job(self) -> str:
-        """The unique label of this launch of the job, which all ranks share."""
-        return self._known.job
+        """The unique label of this launch of the job, which all ranks share.
+
+        It changes with the master. The last one may only be cut off, and must then fail to save.
+        """
+        masters = earlier_masters()
+        return f"{self._known.job} under master {masters + 1}" if masters else self._known.job
 
     @property
     def is_shared(self) -> bool:

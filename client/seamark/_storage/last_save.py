@@ -15,7 +15,6 @@ and files.
 from __future__ import annotations
 
 import contextlib
-import json
 import math
 import os
 import select
@@ -33,7 +32,7 @@ from seamark._storage import last_save_outputs as outputs
 from seamark._storage.disk.snapshot_places import InFolder, InStore
 from seamark._storage.memory.description import Description, decode, is_complete
 from seamark._storage.memory.retention import Version
-from seamark._storage.save_order import ACCESS, HANDED_OVER, LOOK_EVERY, PROMISED, UPLOADER, SaveOrder
+from seamark._storage.save_order import HANDED_OVER, LOOK_EVERY, PROMISED, UPLOADER, SaveOrder, use_access_of_ranks
 from seamark._storage.traces import COPY, OWN, DamagedTrace, RankTrace, last_whole_step, traces_in, write_traces
 from seamark._worker.connection.notices import print_line, report_last_save, report_save
 from seamark._worker.host.host_memory import SAVE_ORDER, SNAPSHOT, Area, HostMemory, host_memory
@@ -63,8 +62,7 @@ class LastSave:
         """The written shares that have not been reported yet."""
         self._memory, self._order, self._directory = memory, order, order.directory
         self._reported, self.error = order.reported, ""
-        for variables in memory.headers(ACCESS):
-            os.environ.update(json.loads(variables))
+        use_access_of_ranks(memory)
         store = store_at(order.directory, SAVE_TIMEOUT.read_or_default(os.environ) / 2)
         self._place = InStore(store, order.job) if store else InFolder(order.directory, order.job)
         self._doubt = store.doubt if store else ""

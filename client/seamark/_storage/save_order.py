@@ -17,7 +17,7 @@ from seamark._storage.memory.retention import Version
 from seamark._worker.host.host_memory import SAVE_ORDER, SNAPSHOT, Area, HostMemory
 
 GOOD, DROPPED, ON_DISK, FINISHED = "good snapshots ", "dropped snapshot ", "step on the disk ", "finished steps "
-"""Name prefixes of areas in host memory. As with `SAVE_ORDER`, the rank is appended."""
+"""Name prefixes of areas in host memory. The rank is appended."""
 ACCESS, HANDED_OVER, UPLOADER = "access to the bucket ", "step for the last save ", "uploader"
 """Names of the areas used when the ranks leave their final snapshot to the emergency checkpoint writer.
 
@@ -62,6 +62,7 @@ class SaveOrder(NamedTuple):
         finished: the steps that are done.
         finished_at: when the latest of them ended, by the host's monotonic clock.
         dropped: the snapshots of which a rank has overwritten its part, so that they can't be completed.
+        is_shared: whether all hosts see the same directory.
     """
 
     directory: str
@@ -72,19 +73,26 @@ class SaveOrder(NamedTuple):
     finished: int
     finished_at: float = 0.0
     dropped: frozenset[Version] = frozenset()
+    is_shared: bool = True
 
     @classmethod
     def read(cls, memory: HostMemory) -> SaveOrder | None:
         """Reads the instructions from host memory. Returns None if the run has no directory or its memory was freed."""
         if not (orders := memory.headers(SAVE_ORDER)):
             return None
-        directory, reported, job = os.fsdecode(orders[0]).split("\0")
+        directory, reported, job, is_shared = json.loads(orders[0])
         good = set().union(*(msgspec.msgpack.decode(header, type=set[Version]) for header in memory.headers(GOOD)))
         on_disk = max(map(int, memory.headers(ON_DISK)), default=0)
         finished = [Finished(), *Finished.of_host(memory)]
         steps, at = max(each.steps for each in finished), max(each.at or 0.0 for each in finished)
         dropped = frozenset(msgspec.msgpack.decode(header, type=Version) for header in memory.headers(DROPPED))
-        return cls(directory, reported, job, good, on_disk, steps, at, dropped)
+        return cls(directory, reported, job, good, on_disk, steps, at, dropped, is_shared)
+
+
+def use_access_of_ranks(memory: HostMemory) -> None:
+    """Sets the environment variables with which a run's ranks have reached its bucket."""
+    for variables in memory.headers(ACCESS):
+        os.environ.update(json.loads(variables))
 
 
 class SaveNotes:
@@ -94,12 +102,15 @@ class SaveNotes:
         self._memory, self._rank = memory, rank
         self._areas: dict[str, Area] = {}
 
-    def order(self, directory: str, reported: str, job: str) -> None:
+    def order(self, directory: str, reported: str, job: str, *, is_shared: bool = True) -> None:
         """Records the directory to which the emergency checkpoint should be written."""
         if is_url(directory):
             # The script may have set the keys itself. Only the processes of this job can read its memory.
             self._write(ACCESS, json.dumps(access_to(directory, os.environ)).encode())
-        self._write(SAVE_ORDER, os.fsencode(f"{directory}\0{reported}\0{job}"))
+        if self._memory:
+            # The host has only one order, because that of a rank which has moved away may have an outdated label.
+            with contextlib.suppress(OSError), (area := self._memory.area(SAVE_ORDER)).locked():
+                area.write_header(json.dumps([directory, reported, job, is_shared]).encode())
 
     def good(self, versions: Collection[Version]) -> None:
         """Records which snapshots may be saved as an emergency checkpoint."""

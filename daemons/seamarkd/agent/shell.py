@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import os
 import secrets
 import time
 from collections.abc import Callable
@@ -21,7 +22,7 @@ from seamarkd.agent.actions.answer_logs import LogAnswers
 from seamarkd.agent.actions.checkpoints import CheckpointNews
 from seamarkd.agent.actions.exits import Exits
 from seamarkd.agent.actions.job_code import CodeChecks
-from seamarkd.agent.actions.keepers import Keepers
+from seamarkd.agent.actions.keepers import Keepers, Predecessor
 from seamarkd.agent.actions.probe_nodes import unreachable
 from seamarkd.agent.actions.progress import ProgressReader
 from seamarkd.agent.actions.recovery import Recovery
@@ -93,6 +94,7 @@ class AgentShell:
         stdin: rank 0 gets the standard input of this process.
         spools: take the workers' output, if the jobs end with this process.
         local_command: the job as it was started on this host, if each host has its own ``seamark run``.
+        predecessor: the job of the previous master, if that job continues it.
     """
 
     def __init__(
@@ -117,6 +119,7 @@ class AgentShell:
         stdin: bool = False,
         spools: LogSpools | None = None,
         local_command: JobSpec | None = None,
+        predecessor: Predecessor | None = None,
     ) -> None:
         self.core = core = Agent(node, lambda: secrets.token_hex(8))
         self._host = host
@@ -162,6 +165,7 @@ class AgentShell:
             gpus=gpus,
             code_directory=records.code,
             stdin=stdin,
+            predecessor=predecessor,
         )
         self._code = CodeChecks(parts, records.code, sockets.send_to_coordinator)
         self._workers = WorkerStarter(
@@ -228,6 +232,18 @@ class AgentShell:
         """Lifts or restores the time limit of this node's emergency checkpoints that make progress."""
         for job, _ in self._jobs.items():
             self._tasks.spawn(self._stopper.set_save_limit(job, is_unlimited=is_unlimited))
+
+    def skip_saves(self) -> None:
+        """Cancels this node's emergency checkpoints."""
+        for job, _ in self._jobs.items():
+            self._tasks.spawn(self._stopper.skip_save(job))
+
+    async def open_memory(self) -> tuple[JobSpec, int] | None:
+        """Returns the first job that has memory here, with a descriptor of it that the caller has to close."""
+        for job, running in self._jobs.items():
+            if running.memory is not None and job in self.core.node.jobs:
+                return self.core.node.spec(job), os.dup(running.memory)
+        return None
 
     async def give_way(self) -> None:
         """Shuts down without reporting worker exits, because another host has taken this node's name and ranks."""

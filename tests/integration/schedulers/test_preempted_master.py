@@ -10,12 +10,14 @@ import pytest
 from seamark._protocol.messages import ALL_RESTARTED
 from seamarkd.common.worker_exits import longest_stop
 from seamarkd.standalone import STOP_TIMEOUT
-from support.host_commands import IN_POD, finish, hosts_of_a_job, said
+from support.host_commands import IN_POD, finish, hosts_of_a_job, said, unused_ports
 from support.spot_machines import SCRIPT, result_in, saved_steps
 from support.standalone import torchrun
 
 pytestmark = [pytest.mark.waits, pytest.mark.timeout(900)]
 WAITS = "for a new one"
+SAVES_FIRST = "This host first saves its snapshots"
+OTHER_SETTINGS = {"SEAMARK_SAVE_TIMEOUT": "3"}
 SLOW_TO_END = """
 import os, signal, time
 signal.signal(signal.SIGTERM, lambda *_: print("ENDING", flush=True))
@@ -54,7 +56,7 @@ def trainer(tmp_path, monkeypatch):
     """Starts a pod that trains. It writes no periodic checkpoints."""
     monkeypatch.setenv("EPOCHS", "20")
     with hosts_of_a_job(tmp_path, SCRIPT, **IN_POD) as start:
-        yield lambda rank: start(rank, "--max-restarts=1", every="never")
+        yield lambda rank, *options, **env: start(rank, "--max-restarts=1", *options, every="never", **env)
 
 
 def running(pod, *options, **env):
@@ -104,19 +106,65 @@ def slow_survivor(tmp_path, monkeypatch):
         other = start(1, every="never")
         (other.home / "slow").touch()
         master.train(15)
-        yield lambda rank: start(rank, every="never"), master, other
+        yield lambda rank, **env: start(rank, every="never", **env), master, other
 
 
 @pytest.mark.parametrize("how", ["lost", "preempted"])
-def test_a_host_that_outlives_its_master_saves_for_as_long_as_it_makes_progress(slow_survivor, how):
+def test_a_new_master_goes_on_from_memory_without_waiting_for_storage(slow_survivor, how):
+    start, master, other = slow_survivor
+    for _ in range(2):
+        master.wait(lambda master=master: re.search(r"on another host\W+step", master.seamark("status")))
+        if how == "lost":
+            master.close()
+        else:
+            master.preempt()
+        last = other.steps()[-1] if how == "lost" else master.steps()[-1]
+        master = start(0)
+        first = master.wait(master.steps)[0]
+        assert first in (range(2, last + 2) if how == "lost" else [last + 1])
+        master.train(15)
+    (other.home / "slow").unlink()
+    sources = [each["state_source"] for each in json.loads(master.seamark("why", "--json"))["outcomes"]]
+    assert sources == ["other host"] * 2
+    assert finish(master, other) == [0, 0]
+    assert result_in(master.text) == result_in(torchrun(SCRIPT))
+    assert "resumes: 2 identical" in master.text.splitlines()[-1]
+    assert SAVES_FIRST not in other.text
+
+
+def test_a_new_master_that_is_told_to_start_again_does_not_go_on_from_memory(trainer):
+    master, other = trainer(0), trainer(1)
+    master.train(15)
+    master.close()
+    master = trainer(0, "--from-scratch")
+    assert master.wait(master.steps)[0] == 1
+    assert other.job.poll() is None
+
+
+def test_memory_is_not_used_after_another_job_has_gone_on_with_the_run(trainer):
+    master, other = trainer(0), trainer(1)
+    master.train(15)
+    master.preempt()
+    said(other, WAITS)
+    port = unused_ports()
+    elsewhere = [trainer(rank, SEAMARK_PORT=port) for rank in range(2)]
+    elsewhere[0].train(15)
+    for machine in elsewhere:
+        machine.job.terminate()
+    assert [machine.job.wait(90) for machine in elsewhere] == [143, 143]
+    master = trainer(0)
+    assert master.wait(master.steps)[0] == elsewhere[0].steps()[-1] + 1
+
+
+@pytest.mark.parametrize("how", ["lost", "preempted"])
+def test_a_host_whose_memory_is_refused_saves_for_as_long_as_it_makes_progress(slow_survivor, how):
     start, master, other = slow_survivor
     if how == "lost":
         master.close()
     else:
         master.preempt()
-    master = start(0)
-    if how == "lost":
-        said(other, "the master was replaced")
+    master = start(0, **OTHER_SETTINGS)
+    said(other, SAVES_FIRST)
     slow = other.home / "slow"
     seconds = slow.stat().st_size + STOP_TIMEOUT + longest_stop(other.env) + 5
     other.wait(lambda: slow.stat().st_size > seconds, 300)
@@ -132,8 +180,8 @@ def test_a_host_that_outlives_its_master_saves_for_as_long_as_it_makes_progress(
 def test_a_signal_limits_the_save_of_a_host_that_has_outlived_its_master(slow_survivor, number, code):
     start, master, other = slow_survivor
     master.close()
-    master = start(0)
-    said(other, "the master was replaced")
+    master = start(0, **OTHER_SETTINGS)
+    said(other, SAVES_FIRST)
     other.job.send_signal(number)
     assert other.job.wait(120) == code, other.text
     assert not master.steps()

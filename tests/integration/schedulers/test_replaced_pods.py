@@ -182,17 +182,19 @@ def test_a_state_that_was_handed_over_is_saved_before_the_other_pod_is_lost_too(
     assert master.steps()[0] == last + 1
 
 
-def test_a_lost_pod_is_replaced_from_memory_while_the_other_one_still_saves(scheduler):
+@pytest.mark.parametrize("lost", [1, 0])
+def test_a_lost_pod_is_replaced_from_memory_while_the_other_one_still_saves(scheduler, lost):
     scheduler.every = "3600"
     scheduler.env["PET_NNODES"] = "2"
     master = scheduler.start(0, 1)
     with stalled_states(scheduler.proxy) as uploads:
         master.train(15)
-        scheduler.lose(1)
-        master.wait(lambda: uploads and "missing node-1" in master.text.rpartition("STEP")[2])
-        new = scheduler.start(1)
+        scheduler.lose(lost)
+        survivor = scheduler.pods[1 - lost]
+        survivor.wait(lambda: uploads and (not lost or "missing node-1" in master.text.rpartition("STEP")[2]))
+        new = scheduler.start(lost)
         check_resumed(new)
-    master.wait(lambda: any(saved.step >= new.steps()[0] for saved in saved_steps(BUCKET)))
+    survivor.wait(lambda: any(saved.step >= new.steps()[0] for saved in saved_steps(BUCKET)))
     assert scheduler.finish() == result_in(torchrun(SCRIPT))
 
 

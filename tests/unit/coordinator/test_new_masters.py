@@ -8,6 +8,8 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
+from seamark._base.environment import AUTO_RESUME, EARLIER_MASTERS, FIRST_JOB, FROM_SCRATCH, RESUME_STEP
+from seamark._base.job_settings import JOB_SECRET
 from seamark._protocol import cause_codes
 from seamark._protocol.codec import decode, encode
 from seamark._protocol.messages import (
@@ -17,12 +19,14 @@ from seamark._protocol.messages import (
     REPAIRED,
     UNDECIDED,
     Cause,
+    EarlierJob,
     Failure,
     FailureEvent,
     Incident,
     Incidents,
     JobStatus,
     NodeHello,
+    Refused,
     RunHistory,
     Stamps,
     StopJob,
@@ -33,6 +37,7 @@ from seamark._protocol.messages import (
 from seamarkd.cli.run.history_copy import history_of, newest_within
 from seamarkd.common.detectors import NO_RANK_WORKS, is_planned
 from seamarkd.common.effects import Send
+from seamarkd.common.job_identity import as_earlier_job
 from seamarkd.config.rendezvous import RendezvousOptions, find_rendezvous
 from seamarkd.coordinator.model.cluster import STOP_GRACE
 from seamarkd.coordinator.model.effects import Persist
@@ -202,3 +207,40 @@ def test_a_replacement_ends_the_write_of_a_leaving_host_and_then_gets_its_name()
     bench.now += HELD + 0.1
     bench.send(replacement, b"new")
     assert bench.job.state == "STARTING"
+
+
+def offer(bench: Bench, earlier: EarlierJob, host: str = "n1") -> str:
+    """Returns why the coordinator refuses a host that brings its memory, or an empty text."""
+    request = SubmitJob(1, bench.spec, f"of {host}", host=host, continues=earlier)
+    answers = [effect.message for effect in bench.send(decode(encode(request)), host.encode()) if type(effect) is Send]
+    return "".join(answer.reason for answer in answers if isinstance(answer, Refused))
+
+
+def lost_job(bench: Bench, **env: str) -> EarlierJob:
+    return as_earlier_job(replace(bench.spec, name="old", env=bench.spec.env | env))
+
+
+def test_the_ranks_of_each_new_master_have_the_identity_of_the_first_job() -> None:
+    second = master(env={AUTO_RESUME: "second", JOB_SECRET.name: "new"})
+    earlier = lost_job(second, **{AUTO_RESUME: "first", JOB_SECRET.name: "old"})
+    assert [offer(second, earlier, host) for host in ("n1", "n2")] == ["", ""]
+    assert second.job.spec.env == {AUTO_RESUME: "first", JOB_SECRET.name: "new", FIRST_JOB: "old", EARLIER_MASTERS: "1"}
+    third = master(env={AUTO_RESUME: "third"})
+    assert not offer(third, as_earlier_job(second.job.spec))
+    assert third.job.spec.env == {AUTO_RESUME: "first", FIRST_JOB: "old", EARLIER_MASTERS: "2"}
+
+
+@pytest.mark.parametrize("env", [{FROM_SCRATCH: "1"}, {RESUME_STEP: "7"}, {"SEAMARK_SAVE_EVERY": "60"}])
+def test_a_job_with_other_settings_does_not_go_on_from_memory(env: dict[str, str]) -> None:
+    bench = master(env=env)
+    assert "other settings" in offer(bench, as_earlier_job(replace(bench.spec, env={})))
+    assert bench.job.spec.env == env
+    assert "of n1" not in bench.job.origin.commands
+
+
+def test_a_job_continues_only_one_earlier_job_and_only_before_its_start() -> None:
+    bench = master()
+    assert not offer(bench, lost_job(bench))
+    assert "another host" in offer(bench, lost_job(bench, **{EARLIER_MASTERS: "1"}), "n2")
+    bench.run()
+    assert "started without" in offer(bench, lost_job(bench), "late")

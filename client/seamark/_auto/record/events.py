@@ -25,7 +25,7 @@ from seamark._auto.record.fingerprint import RunFingerprint
 from seamark._auto.record.lines import line_of, texts_in
 from seamark._auto.record.stored_records import RecordUploader
 from seamark._base.aborts import RunRefused
-from seamark._base.environment import AUTO_RESUME, GENERATION, JOB
+from seamark._base.environment import AUTO_RESUME, FIRST_JOB, JOB, attempt_number
 from seamark._migrations.run import events_before_record
 from seamark._objects.locations import store_at
 from seamark._objects.store import abort_after
@@ -159,7 +159,8 @@ class DamagedRecord(RunRefused):
 
 def own_job() -> str:
     """Returns an identifier that all processes of this job share, and that no other job has."""
-    return f"{os.environ.get(JOB, '')} {os.environ.get(AUTO_RESUME, '')}"
+    name = os.environ.get(FIRST_JOB) or os.environ.get(JOB, "")
+    return f"{name} {os.environ.get(AUTO_RESUME, '')}"
 
 
 def read_events(directory: str) -> list[Event]:
@@ -198,7 +199,8 @@ class RunRecord:
         self, roots: Mapping[str, str], program: str = "", memory: HostMemory | None = None, name: str = ""
     ) -> None:
         self.roots, self.program, self.rank = roots, program, 0
-        self.job, self.restarts = own_job(), os.environ.get(GENERATION, "0")
+        self.job = own_job()
+        self.restarts = str(attempt_number())
         self.host = memory.id if memory else secrets.token_hex(8)
         self.area = memory.area(name) if memory else None
         self.places: list[str] = []

@@ -60,6 +60,8 @@ class SubmitJob(Message, frozen=True):
     """The submitting user's login name, for display."""
     history: RunHistory | None = None
     """What this command knows of the run under the masters before this one."""
+    continues: EarlierJob | None = None
+    """The job whose snapshots this command's host has in memory. It is refused unless the job continues that one."""
 
 
 class FollowJob(Message, frozen=True):
@@ -249,6 +251,22 @@ class Incidents(Message, frozen=True):
     """Unix time of each incident; -1 if unknown."""
     checks: list[ResumeCheck] = []
     """The latest verdicts on the job's resumes and its first difference, oldest first."""
+
+
+class EarlierJob(Part, frozen=True):
+    """How the ranks of a lost master have known their job.
+
+    Attributes:
+        name: the job's name under its first master.
+        masters: the number of masters that it has had.
+        seed: the value of ``SEAMARK_AUTO_RESUME``; empty if it had none.
+        settings: a digest of the settings that its hosts had to agree on.
+    """
+
+    name: Name
+    masters: Count
+    seed: Short
+    settings: Short
 
 
 class RunHistory(Part, frozen=True):

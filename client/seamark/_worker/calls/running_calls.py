@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
-from seamark._base.environment import GENERATION, INCARNATION
+from seamark._base.environment import GENERATION, INCARNATION, earlier_masters
 from seamark._worker.activity.canaries import worker_page
 from seamark._worker.calls.call import Call
 from seamark._worker.connection.notices import tell_user
@@ -32,7 +32,7 @@ class UnwrappedCall(Call):
         self.page = worker_page(os.environ.get(INCARNATION, ""))
         super().__init__(Interrupter(None), self.page)
         counts = (os.environ.get(name, "") for name in (GENERATION, "TORCHELASTIC_RESTART_COUNT"))
-        self.restarts = max(int(count) if count.isdecimal() else 0 for count in counts)
+        self.restarts = earlier_masters() + max(int(count) if count.isdecimal() else 0 for count in counts)
         self.iteration, self.ping = 0, self._ping_and_report
         self._has_stepped = False
 

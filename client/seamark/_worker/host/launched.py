@@ -20,7 +20,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from seamark._base.environment import GENERATION, MEMORY_FD, PARENT_PROGRAM, STAND_IN, WORKER
+from seamark._base.environment import MEMORY_FD, PARENT_PROGRAM, STAND_IN, WORKER, attempt_number
 from seamark._base.marks import mark_on
 from seamark._base.proc import stat_fields
 from seamark._protocol.messages import RankLaunched
@@ -334,7 +334,7 @@ def _known_sets(worker: Worker) -> Iterator[list[RankSets]]:
     area = HostMemory(_open(worker.pid, worker.memory, MEMFD_NAME)).area(SETS)
     with area.held():
         read = msgspec.msgpack.decode(header, type=RankSets) if (header := area.read_header()) else RankSets()
-        known = [read.now(int(os.environ.get(GENERATION, "0")), set(filter(_is_alive, read.pids)))]
+        known = [read.now(attempt_number(), set(filter(_is_alive, read.pids)))]
         try:
             yield known
         finally:

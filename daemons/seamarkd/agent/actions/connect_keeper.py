@@ -52,6 +52,7 @@ async def start_keeper(
     preload: Sequence[str] | None = None,
     code_directory: str = "",
     stdin: bool = False,
+    memory: int | None = None,
 ) -> KeeperClient:
     """Starts a fork server, which outlives this process.
 
@@ -70,6 +71,7 @@ async def start_keeper(
         preload: the modules to import before workers start; None: the fork server's own list.
         code_directory: for the job's copy of Seamark. If the copy is there already, the fork server is started from it.
         stdin: the fork server gets the standard input of this process, for one of its workers.
+        memory: a descriptor of the job's memory, if this process has one.
 
     Raises:
         KeeperError: the fork server could not be started, or was not ready in time. The code is "killed" if another
@@ -82,6 +84,8 @@ async def start_keeper(
         command += ["--linger", str(linger)]
     if preload is not None:
         command += ["--preload", ",".join(preload)]
+    if memory is not None:
+        command += ["--memory", str(memory)]
     command += ["--job", job]
     try:
         with open(log, "ab") as output, unhurried():
@@ -93,6 +97,7 @@ async def start_keeper(
                 stdout=output,
                 stderr=output,
                 start_new_session=True,
+                pass_fds=() if memory is None else (memory,),
                 # The workers inherit the limit with which the fork server starts.
                 preexec_fn=open_files.restorer(),
             )

@@ -7,7 +7,7 @@ import logging
 import secrets
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
+from typing import Any, Protocol
 
 from seamark._protocol.releases import VERSION
 from seamarkd.agent.actions.connect_keeper import find_keeper, start_keeper
@@ -30,6 +30,16 @@ SPAWN_AGAIN = 1.0
 """Seconds until a fork server that was killed while it started is started again."""
 
 
+class Predecessor(Protocol):
+    """The job of a lost master, which the job of this agent continues."""
+
+    def hand_over(self) -> int:
+        """Ends its emergency checkpoint, and returns a descriptor of its memory, which the caller has to close."""
+
+    def wait_for_end(self) -> None:
+        """Blocks until its processes have ended."""
+
+
 class Keepers:
     """Manages one agent's fork servers, one per job.
 
@@ -43,6 +53,7 @@ class Keepers:
         gpus: the agent's GPUs.
         code_directory: where a job's fork servers have its copy of Seamark.
         stdin: the fork servers get the standard input of this process.
+        predecessor: leaves its memory to the first job.
     """
 
     def __init__(
@@ -57,6 +68,7 @@ class Keepers:
         gpus: AgentGpus,
         code_directory: Callable[[str], Path],
         stdin: bool = False,
+        predecessor: Predecessor | None = None,
     ) -> None:
         self._core, self._jobs, self._tasks, self._perform = context
         self._exits = exits
@@ -64,6 +76,7 @@ class Keepers:
         self._epoch = epoch
         self._linger = linger
         self._stdin = stdin
+        self._predecessor = predecessor
         self._leftovers = leftovers
         self._gpus = gpus
         self._code_directory = code_directory
@@ -76,7 +89,11 @@ class Keepers:
         running = self._jobs.get(job)
         if running is None:
             socket = str(self._directory / f"keeper-{secrets.token_hex(3)}")
-            running = self._jobs.add(job, RunningJob(self._loop.create_task(self._spawn(job, socket)), socket))
+            predecessor = self._predecessor
+            self._predecessor = None
+            keeper = self._loop.create_task(self._spawn(job, socket, predecessor))
+            memory = predecessor.hand_over() if predecessor else None
+            running = self._jobs.add(job, RunningJob(keeper, socket, memory=memory))
             self._jobs.write_record(job)
         elif running.keeper.done() and (running.keeper.cancelled() or running.keeper.exception() is not None):
             self.replace(job, running, running.keeper)
@@ -111,8 +128,10 @@ class Keepers:
         if isinstance(error, KeeperError) and was_killed(error):
             self._loop.call_later(SPAWN_AGAIN, self.replace, job, running, ended)
 
-    async def _spawn(self, job: str, socket: str) -> KeeperClient:
+    async def _spawn(self, job: str, socket: str, predecessor: Predecessor | None = None) -> KeeperClient:
         spec = self._core.node.spec(job)
+        if predecessor:
+            await asyncio.to_thread(predecessor.wait_for_end)
         await self._jobs.directories.wait_for(spec.log_dir, spec.cwd)
         keeper_log = self._jobs.output_of_service(job, KEEPER_LOG)
         self._jobs.watch_logs(job)
@@ -120,6 +139,7 @@ class Keepers:
         # A preloaded module must not touch GPUs that the agent may not use. Each worker gets its own list later.
         inherits = self._gpus.known and not first_set(spec.env, self._gpus.variables)
         env = job_environment(spec.env, self._gpus, [] if inherits else None)
+        running = self._jobs.get(job)
         try:
             keeper = await start_keeper(
                 spec.python,
@@ -130,6 +150,7 @@ class Keepers:
                 log=keeper_log,
                 linger=self._linger,
                 stdin=self._stdin,
+                memory=running.memory if running else None,
                 preload=spec.preload,
                 code_directory=str(self._code_directory(job)),
                 **self._callbacks(job),

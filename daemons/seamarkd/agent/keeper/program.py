@@ -36,7 +36,7 @@ def keep(options: argparse.Namespace) -> Task:
     except CannotListenError as error:
         sys.exit(str(error))
     # This comes before the imports, during which the last other process that has the memory may end.
-    memory = keepers_memory(options.socket)
+    memory = keepers_memory(options.socket, options.memory)
     environ = dict(os.environ)
     # Otherwise the libraries loaded now start threads. Each worker gets an environment of its own.
     os.environ.update(dict.fromkeys(THREAD_VARIABLES, "1"))
@@ -68,6 +68,7 @@ def main(argv: list[str]) -> Task:
     parser = argparse.ArgumentParser(prog="keeper", allow_abbrev=False)
     parser.add_argument("--socket", help="the unix socket to listen on")
     parser.add_argument("--linger", type=float, help="seconds to wait for another agent (default: for ever)")
+    parser.add_argument("--memory", type=int, help="an inherited descriptor of the job's memory")
     parser.add_argument("--preload", default=",".join(PRELOAD), help="modules to import, separated by commas")
     # As the remainder, a name may begin with a dash.
     parser.add_argument("--job", nargs=argparse.REMAINDER, help="the job's name, by which agents find this process")

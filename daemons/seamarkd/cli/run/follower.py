@@ -27,6 +27,7 @@ from seamark._protocol.messages import (
     IS_OTHERWISE_BUSY,
     SILENT_HOST,
     CoordinatorStatus,
+    EarlierJob,
     FollowJob,
     Incidents,
     IncidentsRequest,
@@ -161,6 +162,8 @@ class Follower:
         """Returns the earlier jobs of this job's run, as far as this host knows them."""
         self.history: RunHistory | None = None
         """The history that this command brings from an earlier master."""
+        self.continues: EarlierJob | None = None
+        """The job of that master, if this host still has its memory."""
 
     @property
     def was_terminated(self) -> bool:
@@ -200,6 +203,7 @@ class Follower:
             host=host,
             submitter=user_name(os.geteuid()),
             history=self.history,
+            continues=self.continues,
         )
         return self._coordinator.ask(submit, JobStatus, SUBMIT_TIMEOUT)
 

@@ -1,8 +1,8 @@
 """Forms a cluster for one job from the ``seamark run`` commands that a scheduler has started, one on each host.
 
 The master's command runs the daemons and submits the job, as with ``--standalone``. Each other command waits for it,
-starts an agent, and follows the job. If a new master appears, the command saves the snapshots that its host has in
-memory and joins the new master's job, which resumes from that checkpoint.
+starts an agent, and follows the job. If a new master appears, the command brings it the snapshots that its host has in
+memory (``former_job.py``). If the new job can't use them, the command saves them first, and the job resumes from there.
 
 A preempted master stops the job first, and its last status says whether the other commands wait for its successor.
 However the master has ended, they bring the run's history to the new one.
@@ -10,6 +10,7 @@ However the master has ended, they bring the run's history to the new one.
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import itertools
 import logging
@@ -29,8 +30,9 @@ from msgspec.structs import replace
 from seamark._protocol import interfaces
 from seamark._protocol.messages import CoordinatorStatus, JobSpec, RunHistory, StatusRequest
 from seamarkd.agent.host.log_spool import LogSpools, spooling
+from seamarkd.cli.run.former_job import FormerJob
 from seamarkd.cli.run.history_copy import HistoryCopy
-from seamarkd.cli.run.joined_follower import JoinedFollower, LeftJob, Master, NameTaken, NewMaster
+from seamarkd.cli.run.joined_follower import JoinedFollower, LeftJob, Master, NameTaken, NewMaster, NotContinued
 from seamarkd.cli.run.rank_output import RankOutput
 from seamarkd.common.jobs import ENDED
 from seamarkd.config.directories import job_directory
@@ -58,6 +60,8 @@ class JobCluster:
         self._coordinator = rendezvous.addresses()[2]
         self._claims: list[socket.socket] = []
         self._is_terminated = False
+        self._history: RunHistory | None = None
+        self._former: FormerJob | None = None
         self._node = self._claim_name()
 
     def meet(self) -> JobHost | Master:
@@ -97,46 +101,91 @@ class JobCluster:
         verbose: bool,
     ) -> int:
         """Runs this host's ranks under the master and its successors, and returns the command's exit code."""
-        history: RunHistory | None = None
-        while not self._is_terminated:
-            home = job_directory(master.job)
-            # Each command prints the logs in its directory, and the hosts may share their file system.
-            own = replace(spec, name=master.job, log_dir=str((log_dir or home / "logs").resolve() / self._node))
-            host = JobHost(self._rendezvous, self._keys, self._node, self._own_address(), master.incarnation)
-            try:
-                key = self._keys.member(master.incarnation)
-                with (
-                    spooling() as spools,
-                    DaemonClient(self._coordinator, key) as coordinator,
-                    DaemonClient(self._coordinator, key) as for_history,
-                ):
-                    printed = output(own, spools)
-                    follower = JoinedFollower(
-                        coordinator, master.job, printed, grace=grace, verbose=verbose, is_launcher=True
-                    )
-                    follower.history = history
-                    copy = HistoryCopy(for_history)
-                    try:
-                        return follower.take_part(own, home, settings, host, self._find_master, spools, copy)
-                    except (NameTaken, NewMaster):
-                        # A follower that has ended ignores SIGTERM, but this command goes on.
-                        self._note_sigterm()
-                        self._is_terminated |= follower.is_leaving
-                        history = copy.history() or history
-                        raise
-            except LeftJob:
-                break
-            except NameTaken as refusal:
-                if self._rendezvous.node_rank is not None:
-                    raise self._rank_taken() from refusal
-                # Cloned machines have the same host name.
-                self._node = f"{socket.gethostname()}-{secrets.token_hex(2)}"
-            except NewMaster:
-                self._rendezvous = replace(self._rendezvous, is_master=False)
-                found = self.meet()
-                assert isinstance(found, Master)
-                master = found
+        try:
+            while not self._is_terminated:
+                # Each command prints the logs in its directory, and the hosts may share their file system.
+                logs = log_dir or job_directory(master.job) / "logs"
+                own = replace(spec, name=master.job, log_dir=str(logs.resolve() / self._node))
+                try:
+                    return self._follow(master, own, settings, output, grace, verbose=verbose)
+                except LeftJob:
+                    break
+                except NameTaken as refusal:
+                    if self._rendezvous.node_rank is not None:
+                        raise self._rank_taken() from refusal
+                    # Cloned machines have the same host name.
+                    self._node = f"{socket.gethostname()}-{secrets.token_hex(2)}"
+                except NotContinued as refusal:
+                    self._save_former(f"the new master's job can't go on from memory, because {refusal}")
+                    master = self._meet_again()
+                except NewMaster:
+                    master = self._meet_again()
+                    if self._former and not self._former.check():
+                        self._save_former("the new master's job resumes from storage")
+                        master = self._meet_again()
+        except UnreachableError:
+            self._save_former("no master answers")
+            raise
+        finally:
+            if self._former:
+                self._former.close()
         return TERMINATED
+
+    def _follow(
+        self,
+        master: Master,
+        spec: JobSpec,
+        settings: AgentSettings,
+        output: Callable[[JobSpec, LogSpools | None], RankOutput | None],
+        grace: float | None,
+        *,
+        verbose: bool,
+    ) -> int:
+        """Runs this host's ranks under one master. Raises what ``JoinedFollower.take_part`` raises."""
+        host = JobHost(self._rendezvous, self._keys, self._node, self._own_address(), master.incarnation)
+        key = self._keys.member(master.incarnation)
+        with (
+            contextlib.ExitStack() as outputs,
+            DaemonClient(self._coordinator, key) as coordinator,
+            DaemonClient(self._coordinator, key) as for_history,
+        ):
+            spools = outputs.enter_context(spooling())
+            printed = output(spec, spools)
+            follower = JoinedFollower(coordinator, master.job, printed, grace=grace, verbose=verbose, is_launcher=True)
+            follower.history = self._history
+            follower.former = self._former
+            copy = HistoryCopy(for_history)
+            home = job_directory(master.job)
+            try:
+                return follower.take_part(spec, home, settings, host, self._find_master, spools, copy)
+            except (NameTaken, NewMaster, NotContinued):
+                # A follower that has ended ignores SIGTERM, but this command goes on.
+                self._note_sigterm()
+                self._is_terminated |= follower.is_leaving
+                self._history = copy.history() or self._history
+                raise
+            finally:
+                if follower.former and follower.former is not self._former:
+                    self._former = follower.former
+                    self._former.outputs.push(outputs.pop_all())
+
+    def _meet_again(self) -> Master:
+        self._rendezvous = replace(self._rendezvous, is_master=False)
+        found = self.meet()
+        assert isinstance(found, Master)
+        return found
+
+    def _save_former(self, why: str) -> None:
+        """Waits for the emergency checkpoint of the last master's job, and gives its memory up."""
+        if self._former is None:
+            return
+        self._note_sigterm()
+        quiet_until = time.monotonic() + QUIET_FOR
+        if not self._former.wait_for_save(lambda: time.monotonic() > quiet_until):
+            click.echo(f"seamark: {why}. This host first saves its snapshots", err=True)
+            self._former.wait_for_save(lambda: self._is_terminated)
+        self._former.close()
+        self._former = None
 
     def _note_sigterm(self) -> None:
         # The first process of a container ignores SIGTERM unless it has a handler.

@@ -14,14 +14,15 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from msgspec.structs import replace
 
-from seamark._protocol.messages import JobSpec, JobStatus
+from seamark._protocol.messages import JobSpec, JobStatus, Resume
 from seamarkd.cli.run.follower import FOLLOW_INTERVAL, Follower
+from seamarkd.cli.run.former_job import FormerJob
 from seamarkd.common.host_timeout import timeout_in
 from seamarkd.common.jobs import ENDED
 from seamarkd.common.worker_exits import PREEMPTION_GRACE
 from seamarkd.config.settings import AgentSettings
 from seamarkd.exit_codes import INTERRUPTED
-from seamarkd.remote.errors import UnreachableError
+from seamarkd.remote.errors import RefusedError, UnreachableError
 from seamarkd.standalone import JobHost, JoinedAgent
 
 if TYPE_CHECKING:
@@ -31,6 +32,7 @@ if TYPE_CHECKING:
 
 LOOK_EVERY = 0.5
 """Seconds between two looks for the successor of a master that has left."""
+REPLACED = "seamark: the master was replaced. This host joins the new one"
 
 
 class Master(NamedTuple):
@@ -48,6 +50,10 @@ class NewMaster(Exception):
     """Another master has replaced the one whose job this host has joined."""
 
 
+class NotContinued(Exception):
+    """The new master's job can't go on from this host's memory. The message says why."""
+
+
 class NameTaken(Exception):
     """Another host of the job has this node's name."""
 
@@ -57,9 +63,12 @@ class JoinedFollower(Follower):
 
     Attributes:
         is_leaving: whether this host has got SIGTERM or a preemption notice, and must not join another master.
+        former: the job of a lost master whose memory this host keeps. `take_part` offers it, and may replace it.
     """
 
     is_leaving = False
+    former: FormerJob | None = None
+    _keeps_memory = False
     _is_between_masters = False
     _is_master_preempted = False
     _limit_save: Callable[[], None] | None = None
@@ -85,13 +94,14 @@ class JoinedFollower(Follower):
         job's history for the next master.
 
         Raises:
-            LeftJob, NewMaster, NameTaken: this host stopped participating before the job ended.
+            LeftJob, NewMaster, NotContinued, NameTaken: this host stopped participating before the job ended.
             UnreachableError: the master is lost or has left, and was not replaced in time.
         """
         self._host, self._find_master, self._notice_source = host, find_master, settings.preemption_notice
         self._make_agent = partial(JoinedAgent, home, spec, settings, host, spools)
         self._farewell = ("its command has got SIGTERM", self._signals.grace or PREEMPTION_GRACE)
         self._copy = copy
+        self.continues = self.former.identity if self.former else None
         self._signals.runs_daemons = False
         self._has_snapshots = False
         self._environment = spec.env
@@ -104,11 +114,20 @@ class JoinedFollower(Follower):
             )
         return INTERRUPTED if self._is_interrupted else code
 
+    def _submit(self, spec: JobSpec, resume: Resume, copies: str, host: str) -> JobStatus:
+        try:
+            return super()._submit(spec, resume, copies, host)
+        except RefusedError as refusal:
+            if self.former:
+                raise NotContinued(str(refusal)) from None
+            raise
+
     def _follow(self, status: JobStatus) -> JobStatus:
         self._skip_earlier_notes(status)
         self._copy.observe(status)
         # The agent starts only now that the coordinator has compared this host's command with the job's.
         self._agent = self._make_agent()
+        self._agent.predecessor = self.former
         self._limit_save = partial(self._agent.set_save_limit, is_unlimited=False)
         try:
             with self._agent, self._watch_for_notice():
@@ -118,6 +137,7 @@ class JoinedFollower(Follower):
                 # The master stays until this host's agent has left.
                 if status.awaits_master and not self._must_end:
                     self._copy.complete(status)
+                    self._agent.outlives_block = self._keeps_memory
         except (LeftJob, NewMaster, UnreachableError) as error:
             if not self.is_leaving and not self.was_terminated:
                 if isinstance(error, NewMaster) and self._must_end:
@@ -148,14 +168,14 @@ class JoinedFollower(Follower):
     def _follow_master(self, *, is_gone: bool) -> None:
         """Lifts the time limit of the emergency checkpoint while the master is gone and this host stays.
 
-        The next master's job resumes from that checkpoint, and this host may have the only copy of the state.
+        The next master's job may need that checkpoint, and this host may have the only copy of the state.
         """
         self._agent.set_save_limit(is_unlimited=is_gone and not self._must_end)
 
     def _wait_for_successor(self) -> None:
         """Raises `NewMaster` once the master that has left is replaced, and returns at a signal or the time limit.
 
-        The job has saved and ended. If this returns, the command's last lines are therefore those of that job.
+        The job has ended. If this returns, the command's last lines are therefore those of that job.
         """
         self._is_between_masters = True
         self._end_live_line()
@@ -166,7 +186,7 @@ class JoinedFollower(Follower):
             while not self._must_end:
                 found = self._find_master()
                 if self._is_successor(found) and not self._must_end:
-                    self._print("seamark: the master was replaced. This host joins the new one")
+                    self._print(REPLACED)
                     raise NewMaster
                 if time.monotonic() > deadline:
                     self._no_successor = str(found)
@@ -183,6 +203,9 @@ class JoinedFollower(Follower):
     def _show(self, status: JobStatus) -> None:
         self._has_snapshots = status.tracked
         self._is_master_preempted = status.awaits_master
+        if status.awaits_master:
+            # The agent frees it when the job has stopped.
+            self._keep_memory()
         self._copy.observe(status)
         super()._show(status)
 
@@ -204,9 +227,9 @@ class JoinedFollower(Follower):
             raise LeftJob
         # The snapshots stay in memory while the master is silent, because a partition may heal.
         if is_silent and self._is_successor(self._find_master()):
-            self._print(
-                "seamark: the master was replaced. This host saves what it has in memory, and joins the new one"
-            )
+            self._keep_memory()
+            self._agent.outlives_block = self._keeps_memory
+            self._print(REPLACED)
             raise NewMaster
         if is_silent and silence > (limit := self._master_timeout()):
             raise UnreachableError(
@@ -214,6 +237,15 @@ class JoinedFollower(Follower):
                 "stopped its ranks and tried to save their newest snapshot (seamark checkpoints list shows the saved "
                 "steps). Start the same command on every host to resume"
             )
+
+    def _keep_memory(self) -> None:
+        """Makes this master's job the `former` one, if it has memory on this host."""
+        if self._keeps_memory or not (found := self._agent.open_memory()):
+            return
+        if self.former:
+            self.former.close()
+        self.former = FormerJob(self._agent, *found)
+        self._keeps_memory = True
 
     def _on_signal(self, signum: int, frame: FrameType | None) -> None:
         if signum == signal.SIGTERM and (self._is_between_masters or not self._host.rendezvous.under_srun):

@@ -21,6 +21,8 @@ from seamark._base.environment import (
     CHOSEN_THREADS,
     COMMAND,
     DRILL,
+    EARLIER_MASTERS,
+    FIRST_JOB,
     FROM_SCRATCH,
     PARENT_STEP,
     REQUIRE_RESUME,
@@ -60,8 +62,10 @@ OF_OPTIONS = (
     RESUME_STEP,
     SKIP_STEPS,
     FROM_SCRATCH,
+    FIRST_JOB,
+    EARLIER_MASTERS,
 )
-"""The variables that options set. A job never inherits them from the environment of its command."""
+"""The variables that options or a new master set. A job never inherits them from the environment of its command."""
 
 
 class WorkerCount(click.ParamType["int | Counted"]):

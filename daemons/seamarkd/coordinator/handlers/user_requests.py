@@ -21,6 +21,7 @@ from seamark._protocol.messages import (
     OTHER_END,
     CheckSummary,
     CoordinatorStatus,
+    EarlierJob,
     FollowJob,
     Incident,
     Incidents,
@@ -48,7 +49,7 @@ from seamarkd.coordinator.model.cluster import STOP_GRACE, SUSPENDED, Cluster, N
 from seamarkd.coordinator.model.effects import DeleteJob, Effect, LoadPreviousRun, persist
 from seamarkd.coordinator.model.jobs.job import Job, members, submitted
 from seamarkd.coordinator.model.jobs.status import status
-from seamarkd.coordinator.model.jobs.succession import inherit
+from seamarkd.coordinator.model.jobs.succession import continue_job, inherit
 from seamarkd.coordinator.model.nodes.gpus import GpuUses
 from seamarkd.coordinator.model.nodes.placement import beyond_a_guest, larger_than, refusal
 from seamarkd.coordinator.shards.resume import PreviousRun, first_run, not_resumed, notice
@@ -124,12 +125,18 @@ class UserRequests:
             known.followers[route] = now + FOLLOW_FOR
             return [Send(route, status(known, now, request.request))]
         if known is not None and known.origin.user == guest and belongs_to(now, known, request):
+            if request.continues and (why := self._continue(known, request.continues)):
+                return [Send(route, Refused(request.request, "POLICY", why))]
             known.followers[route] = now + FOLLOW_FOR
             known.origin.commands[request.submission] = request.host
             news = self._inherit(known, request)
             return [persist(known), Send(route, status(known, now, request.request)), *news]
         code, why = self._refusal(known, request, guest)
         return [Send(route, Refused(request.request, code, why))] if why else []
+
+    def _continue(self, job: Job, earlier: EarlierJob) -> str:
+        """Lets a job continue that of the previous master. Returns why it can't, or an empty text."""
+        return continue_job(job, earlier) if self._cluster.expected else "its coordinator is no master"
 
     def _inherit(self, job: Job, request: SubmitJob) -> list[Effect]:
         """Takes the history that a command brings from the previous master."""

@@ -1,7 +1,8 @@
 """The job's memory on this node: a memfd in which workers keep snapshots for their replacements.
 
 The fork server, its agent and all workers hold it open, and the kernel frees it when the last of them has closed it. So
-a new fork server or agent finds it in /proc, by its name. Workers write it (`seamark._worker.host.host_memory`).
+a new fork server gets it from its agent. Otherwise it finds it in /proc by its name, as a new agent does. Workers write
+it (`seamark._worker.host.host_memory`).
 """
 
 from __future__ import annotations
@@ -29,10 +30,10 @@ AFTER_EXEC = 5
 """File descriptor number of the job's memory in a worker that is started by exec."""
 
 
-def keepers_memory(socket_path: str) -> int | None:
-    """Open the job's memory held by the agent or a worker, or create it. Returns None on an OS error."""
+def keepers_memory(socket_path: str, from_agent: int | None) -> int | None:
+    """Take the job's memory from the agent or a worker, or create it. Returns None on an OS error."""
     try:
-        fd = find_memory(socket_path, [os.getppid(), *marks.marked()])
+        fd = find_memory(socket_path, marks.marked()) if from_agent is None else from_agent
         if fd is None:
             fd = system_calls.memfd_create(_name(socket_path))
         try:

@@ -1,6 +1,7 @@
-"""How the job of a new master takes over the run's history from a command that has outlived the last one. Pure.
+"""What the job of a new master takes over from a command that has outlived the last one. Pure.
 
-The history serves the counts and ``seamark why``. It changes neither the job's generation nor its restart budget.
+The run's history serves the counts and ``seamark why``. The last job's identity lets the ranks go on from the memory of
+the surviving hosts. Neither changes the job's generation or its restart budget.
 """
 
 from __future__ import annotations
@@ -9,11 +10,36 @@ from collections import Counter
 
 from msgspec.structs import replace
 
-from seamark._protocol.messages import ALL_RESTARTED, OVERTAKEN, RANKS, UNDECIDED, Cause, Failure, Incident, RunHistory
+from seamark._base.environment import FIRST_JOB
+from seamark._protocol.messages import (
+    ALL_RESTARTED,
+    OVERTAKEN,
+    RANKS,
+    UNDECIDED,
+    Cause,
+    EarlierJob,
+    Failure,
+    Incident,
+    RunHistory,
+)
 from seamarkd.common.detectors import COORDINATOR, MISSED_HEARTBEATS, UNKNOWN
+from seamarkd.common.job_identity import digest_of_settings, variables_to_continue
 from seamarkd.coordinator.model.failures.incidents import KEPT, IncidentLog
 from seamarkd.coordinator.model.jobs.job import Job
 from seamarkd.coordinator.model.training.checks import JobChecks
+
+
+def continue_job(job: Job, earlier: EarlierJob) -> str:
+    """Gives a job the identity of ``earlier``. Returns why that is not possible, or an empty text."""
+    env = job.spec.env | variables_to_continue(earlier)
+    if job.state != "PENDING" or job.generation >= 0:
+        return "it has started without this host"
+    if digest_of_settings(job.spec) != earlier.settings:
+        return "it has other settings than the last one"
+    if FIRST_JOB in job.spec.env and env != job.spec.env:
+        return "it continues the job of another host"
+    job.spec = replace(job.spec, env=env)
+    return ""
 
 
 def inherit(job: Job, history: RunHistory, master: str, unix_offset: float) -> bool:
