@@ -35,6 +35,8 @@ come ahead of their interval.
 """
 LEAST_BETWEEN_SAVES, MOST_BUSY = 60.0, 0.2
 """The seconds between two checkpoints, and the fraction of time for which shared storage or the network is in use."""
+PRICE_OF_STORAGE = 0.01
+"""The fraction of a background write's time that counts as lost, when the storage's rest is weighed against failures."""
 BRIEF_COPY = 0.1
 """A copy of up to this many seconds needs no rest, so a small state goes to another host after every snapshot."""
 NOTED_SHARE = 0.01
@@ -234,7 +236,7 @@ def plan_for(slots: int, costs: Costs, failures: Failures, wishes: Wishes, *, ou
         earliest = max(
             least(save_cost, SIDE_SHARE if slots else MAIN_SHARE, mtbf),
             min(LEAST_BETWEEN_SAVES, wishes.max_interval),
-            _rest_after(costs.write),
+            _rest_of_storage(costs, mtbf if failures.lost_memories else None),
         )
         # A short job must not be blocked by a write that may take longer than all its training.
         best = min(_young_daly(save_cost, mtbf), longest) if save_cost else longest
@@ -290,6 +292,15 @@ def warning_of_time(room: Room, costs: Costs, wishes: Wishes, plan: HostPlan) ->
         f"{max(plan.snapshot_every, costs.step):,.1f} s. They get rarer while nothing fails. To set their share, "
         f"use {MAX_OVERHEAD}"
     )
+
+
+def _rest_of_storage(costs: Costs, mtbf: float | None) -> float:
+    """Returns the least time between two writes. ``mtbf`` is given once the run has had to go back to a checkpoint."""
+    calm = _rest_after(costs.write)
+    if mtbf is None:
+        return calm
+    cost = costs.snapshot + PRICE_OF_STORAGE * costs.write
+    return min(calm, max(costs.write, _young_daly(cost, mtbf)))
 
 
 def _rest_after(busy: float) -> float:

@@ -139,6 +139,15 @@ def test_the_rest_after_a_copy(took, late, every, rest):
     assert rest_after_copy(took, late, every) == pytest.approx(rest)
 
 
+@pytest.mark.parametrize(
+    ("lost_memories", "least", "most"), [(0, 0.2, 0.2), (1, 0.2, 0.2), (120, 0.3, 0.4), (5_000, 0.5, 0.5)]
+)
+def test_slow_storage_rests_less_only_in_a_run_that_often_goes_back_to_checkpoints(lost_memories, least, most):
+    month = Failures(30 * 86_400.0, total=5_000, lost_memories=lost_memories)
+    plan = plan_for(2, Costs(snapshot=0.5, write=200.0, age=3_600.0), month, DEFAULTS)
+    assert least <= 200.0 / (200.0 + plan.save_every) <= most
+
+
 @pytest.mark.parametrize("between_snapshots", [1.0, 12.0, 19.9, 24.0])
 def test_copies_that_wait_for_snapshots_keep_the_network_busy_for_a_fifth_of_the_time(between_snapshots):
     took, began, late = 10.0, 0.0, 0.0
