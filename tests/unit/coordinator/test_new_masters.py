@@ -51,6 +51,7 @@ POD = {"KUBERNETES_SERVICE_HOST": "10.0.0.1"}
 SRUN = {"SLURM_JOB_ID": "7", "SLURM_STEP_ID": "0", "SLURM_PROCID": "0", "SLURM_NODEID": "0"}
 SRUN |= {"SLURM_STEP_NUM_NODES": "2", "SLURM_STEP_NUM_TASKS": "2", "SLURM_STEP_NODELIST": "gpu-[1-2]"}
 LEAVES = StopJob(2, "job", "SIGTERM", master_leaves=True)
+WAITING = {"min_nodes": 2, "max_nodes": 2}
 CANCEL = StopJob(3, "job", "enough")
 JOB_HANGS = Cause(kind="hang", text=NO_RANK_WORKS, code=cause_codes.JOB_HANG)
 HANG = Failure("faulted", "old/0", "i", 0, "n0", 0, JOB_HANGS, -1.0, 9e6, 9e6, "agent")
@@ -221,26 +222,26 @@ def lost_job(bench: Bench, **env: str) -> EarlierJob:
 
 
 def test_the_ranks_of_each_new_master_have_the_identity_of_the_first_job() -> None:
-    second = master(env={AUTO_RESUME: "second", JOB_SECRET.name: "new"})
+    second = master(**WAITING, env={AUTO_RESUME: "second", JOB_SECRET.name: "new"})
     earlier = lost_job(second, **{AUTO_RESUME: "first", JOB_SECRET.name: "old"})
     assert [offer(second, earlier, host) for host in ("n1", "n2")] == ["", ""]
     assert second.job.spec.env == {AUTO_RESUME: "first", JOB_SECRET.name: "new", FIRST_JOB: "old", EARLIER_MASTERS: "1"}
-    third = master(env={AUTO_RESUME: "third"})
+    third = master(**WAITING, env={AUTO_RESUME: "third"})
     assert not offer(third, as_earlier_job(second.job.spec))
     assert third.job.spec.env == {AUTO_RESUME: "first", FIRST_JOB: "old", EARLIER_MASTERS: "2"}
 
 
 @pytest.mark.parametrize("env", [{FROM_SCRATCH: "1"}, {RESUME_STEP: "7"}, {"SEAMARK_SAVE_EVERY": "60"}])
 def test_a_job_with_other_settings_does_not_go_on_from_memory(env: dict[str, str]) -> None:
-    bench = master(env=env)
+    bench = master(**WAITING, env=env)
     assert "other settings" in offer(bench, as_earlier_job(replace(bench.spec, env={})))
     assert bench.job.spec.env == env
     assert "of n1" not in bench.job.origin.commands
 
 
 def test_a_job_continues_only_one_earlier_job_and_only_before_its_start() -> None:
-    bench = master()
+    bench = master(**WAITING)
     assert not offer(bench, lost_job(bench))
     assert "another host" in offer(bench, lost_job(bench, **{EARLIER_MASTERS: "1"}), "n2")
-    bench.run()
+    bench.hello("n1")
     assert "started without" in offer(bench, lost_job(bench), "late")
