@@ -36,7 +36,7 @@ come ahead of their interval.
 LEAST_BETWEEN_SAVES, MOST_BUSY = 60.0, 0.2
 """The seconds between two checkpoints, and the fraction of time for which shared storage or the network is in use."""
 PRICE_OF_STORAGE = 0.01
-"""The fraction of a background write's time that counts as lost, when the storage's rest is weighed against failures."""
+"""The fraction of a background write's time that counts as lost when the storage's rest is weighed against failures."""
 BRIEF_COPY = 0.1
 """A copy of up to this many seconds needs no rest, so a small state goes to another host after every snapshot."""
 NOTED_SHARE = 0.01

@@ -144,12 +144,14 @@ def test_a_copy_waits_for_the_link_and_for_a_snapshot(between_snapshots: float, 
 
 
 def test_seamark_loses_more_the_farther_the_measured_resume_had_to_go() -> None:
-    def lost(*sources: str, is_saved: bool = False) -> float:
+    def lost(*sources: str, is_saved: bool = False, write: float = 200) -> float:
         faults = {NOTICE: [Outcome(50, 0, source, is_saved) for source in sources]}
-        return long_run.lost_by_seamark(Measured(1, 0.5, 25, 200, 10, faults), {NOTICE: 1}, 7200)
+        return long_run.lost_by_seamark(Measured(1, 0.5, 25, write, 10, faults), {NOTICE: 1}, 7200)
 
     assert lost(OTHER_HOST, is_saved=True) < lost(OTHER_HOST) < lost(OTHER_HOST, STORAGE) < lost(STORAGE)
-    assert lost(OTHER_HOST, STORAGE) == pytest.approx(fmean([lost(OTHER_HOST), lost(STORAGE)]), rel=0.05)
+    # On slower storage, the interval of checkpoints depends on the share of these resumes too.
+    each = [lost(OTHER_HOST, write=20), lost(STORAGE, write=20)]
+    assert lost(OTHER_HOST, STORAGE, write=20) == pytest.approx(fmean(each), rel=0.05)
 
 
 RIGHT = {"bits": ["a", "b"], "logs": ["c", "d"]}
