@@ -265,6 +265,9 @@ class ScriptRun:
             return
         if self.saved and states and all(each.job != record.job for each in trainings):
             self._check_outputs(earlier, overwritten)
+        is_told_later = self.travel is not None and self.travel.has_arrived
+        if self.saved and states and self.has_state and not (is_in_memory or is_told_later or launched.own_rank()):
+            tell_if_all_absent(self.outputs.journal)
         if self.watches_files:
             self.outputs.before_script()
         if self._held and self.has_state and not self.outputs.script_resumes_itself:
@@ -364,9 +367,6 @@ class ScriptRun:
         last_event = max(event.at for event in earlier if event.job != self.record.job)
         saved_at = directory.saved_at(self.record.absolute(self.saved[-1].directory))
         refuse_rewritten(self.outputs, max(last_event, saved_at), of_command)
-        is_told_later = self.travel is not None and self.travel.has_arrived
-        if self.has_state and not is_told_later and not launched.own_rank():
-            tell_if_all_absent(self.outputs.journal)
 
     def _prepare_replay(self, earlier: list[Event], *, is_in_memory: bool) -> None:
         self.is_left_to_script = any(note.name == OWN_RESUME for note in only(Note, earlier))
