@@ -6,11 +6,12 @@ The ranks prefer snapshots to checkpoints, so these snapshots must still be the 
 from __future__ import annotations
 
 import sys
+from collections.abc import Collection
 
 from seamark._objects.locations import store_at
 from seamark._storage.disk.object_directory import open_directory
 from seamark._storage.disk.snapshot_places import InFolder, InStore
-from seamark._storage.memory.description import Description, decode
+from seamark._storage.memory.description import Description, decode, is_complete
 from seamark._storage.save_order import SaveOrder, use_access_of_ranks
 from seamark._worker.host.host_memory import SAVE_ORDER, SNAPSHOT, HostMemory, host_memory
 
@@ -32,14 +33,27 @@ def _is_newest(training: HostMemory) -> bool:
     if not order.is_shared:
         return False
     use_access_of_ranks(training)
-    known = max(order.finished, order.on_disk, *(found.version.step for found in _snapshots_in(training)))
+    held = _snapshots_in(training)
+    versions = {found.version for found in held}
+    known = max(order.finished, order.on_disk, *(version.step for version in versions))
     try:
         store = store_at(order.directory)
         place = InStore(store, order.job) if store else InFolder(order.directory, order.job)
         place.check_owner()
+        if any(needs_write(held, place.descriptions(version)) for version in versions):
+            return False
         return all(file.step <= known for file in open_directory(order.directory).files())
     except OSError:
         return False
+
+
+def needs_write(held: Collection[Description], stored: Collection[Description]) -> bool:
+    """Returns whether an unfinished emergency checkpoint has a part that this host lacks.
+
+    That part's host may be gone with its copy, so that only the rest of the write can bring the state together.
+    """
+    here = {(found.version, found.rank) for found in held}
+    return not is_complete(stored) and any((found.version, found.rank) not in here for found in stored)
 
 
 def _snapshots_in(training: HostMemory) -> list[Description]:
