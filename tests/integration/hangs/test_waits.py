@@ -29,6 +29,18 @@ def spin():
     libc, lock = ctypes.CDLL(None), ctypes.pointer(ctypes.c_int())
     libc.pthread_spin_init(lock, 0), libc.pthread_spin_lock(lock), libc.pthread_spin_lock(lock)
 
+def keep_gil():
+    import re
+    # Without a GPU, torch only says that it has started CUDA.
+    torch.cuda._initialized = True
+    time.sleep(2)
+    signal.signal(signal.SIGALRM, signal.default_int_handler)
+    signal.alarm(14)
+    try:
+        re.match(r"(a+)+$", "a" * 64 + "b")
+    except KeyboardInterrupt:
+        torch.cuda._initialized = False
+
 def wait_for_file():
     while not os.path.exists(os.path.join(os.path.dirname(__file__), "go")):
         time.sleep(0.2)
@@ -48,6 +60,8 @@ def happen(what, rank):
         return
     elif what == "blocks":
         wait_for_file()
+    elif what == "gil":
+        keep_gil()
     elif what == "stops":
         print("stopping", os.getpid(), flush=True)
         os.kill(os.getpid(), signal.SIGSTOP)
@@ -126,6 +140,14 @@ def test_work_without_steps_is_no_hang(tmp_path):
         assert run.finish(150.0) == 0, run.text() + run.logs()
         assert run.incidents() == []
         assert "rank 1 computes at" in run.text()
+
+
+def test_native_code_that_keeps_the_gil_is_no_hang(tmp_path, undisturbed):
+    with job(tmp_path, "gil", deadlock=6, wait=8) as run:
+        assert run.finish(150.0) == 0, run.text() + run.logs()
+        assert run.incidents() == []
+        assert "rank 1 computes at an unknown line (native code holds the GIL)" in run.text()
+        assert weights_in(run.logs()) == undisturbed
 
 
 def test_a_stopped_rank_is_waited_for(tmp_path, undisturbed):

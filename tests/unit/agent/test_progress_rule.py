@@ -75,19 +75,30 @@ while True:
 """
 
 
-@pytest.mark.parametrize(("turns", "expected"), [(2, True), (1, False)], ids=["works", "locked"])
-def test_processor_time_is_no_work_under_a_held_lock(turns: int, expected: bool) -> None:
+@pytest.mark.parametrize(
+    ("uses_gpu", "is_locked", "is_aborted", "expected"),
+    [
+        (False, False, False, True),
+        (False, True, False, True),
+        (True, True, False, True),
+        (True, False, False, False),  # the driver spins
+        (False, True, True, False),
+    ],
+)
+def test_processor_time_is_work_unless_the_rank_may_only_spin(
+    uses_gpu: bool, is_locked: bool, is_aborted: bool, expected: bool
+) -> None:
     page = ProgressPage.from_env(environ={})
-    page.turns = 1
+    page.turn(0, uses_gpu=uses_gpu)
+    state = {"is_locked": is_locked, "is_aborted": is_aborted}
     with subprocess.Popen([sys.executable, "-IS", "-c", SPINS]) as worker:
         try:
             computing = Computing(worker.pid, page)
             os.waitpid(worker.pid, os.WUNTRACED)
-            assert not computing.has_worked(0.0, window=1.0)
-            page.turns = turns
+            assert not computing.has_worked(0.0, window=1.0, **state)
             worker.send_signal(signal.SIGCONT)
             os.waitpid(worker.pid, os.WUNTRACED)
-            assert computing.has_worked(1.0, window=1.0) is expected
+            assert computing.has_worked(1.0, window=1.0, **state) is expected
         finally:
             worker.kill()
-    assert computing.has_worked(2.0, window=1.0), "a worker that can't be seen does not count as idle"
+    assert computing.has_worked(2.0, window=1.0, **state), "a worker that can't be seen does not count as idle"

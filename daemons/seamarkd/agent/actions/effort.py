@@ -1,8 +1,8 @@
 """Decides whether a worker is active, from its CPU time (including child processes), disk I/O and page faults.
 
 CPU time is ignored for threads that may be busy-waiting. On a GPU these are the main thread and the autograd threads:
-the driver spins until a collective completes, even if it never does. While native code holds the GIL, any thread may be
-spinning. In these cases page faults count instead, since a worker allocates memory while it loads a file.
+the driver spins until a collective completes, even if it never does. Page faults then count instead, since a worker
+allocates memory while it loads a file. torch releases the GIL for such a wait, so code that keeps the GIL computes.
 
 In a tracked loop only heavy use counts (`computes`), so that a logger that samples metrics does not hide a hang. A
 wrapped function also contains its setup, such as a slow download, so the slightest activity counts there (`works`).
@@ -91,25 +91,32 @@ class Computing:
     def __init__(self, pid: int, page: ProgressPage) -> None:
         self._pid, self._page = pid, page
         self._start: tuple[float, Use] | None = None
-        self._signs = self._turns = -1
+        self._signs = -1
         self.computes = False
 
     def reset(self) -> None:
         """Forgets all samples, because the worker has made progress."""
         self._start, self.computes = None, False
 
-    def has_worked(self, now: float, window: float) -> bool:
-        """Whether the worker has computed in the present window of ``window`` seconds. If so, a new window begins."""
+    def has_worked(self, now: float, window: float, *, is_locked: bool, is_aborted: bool) -> bool:
+        """Whether the worker has computed in the present window of ``window`` seconds. If so, a new window begins.
+
+        Args:
+            now, window: the monotonic time, and the length of a window.
+            is_locked: whether native code holds the GIL.
+            is_aborted: whether the job has left the worker's iteration. Then it may spin on a peer that is gone.
+        """
         page = self._page
-        is_locked, has_run_python = page.turns == self._turns, page.signs != self._signs
-        self._signs, self._turns = page.signs, page.turns
+        has_run_python = page.signs != self._signs
+        self._signs = page.signs
         try:
             use = _use_of(self._pid, page)
         except OSError:
             # It is unknown whether the worker is idle.
             return True
         spinning: Collection[int] = ()
-        if is_locked or (page.uses_gpu and not has_run_python):
+        may_only_spin = is_aborted if is_locked else page.uses_gpu and not has_run_python
+        if may_only_spin:
             spinning = use.threads.keys()
         elif page.uses_gpu:
             # NCCL and the network's libraries poll in threads without names.
@@ -138,7 +145,9 @@ def _use_of(worker: int, page: ProgressPage) -> Use:
                 waits_for_disk = waits_for_disk or waits
     fields = stat_fields(worker)
     ended_children = (int(fields[13]) + int(fields[14])) * TICK
-    return Use(threads, children, _disk(worker), int(fields[7]), waits_for_disk, ended_children)
+    # gVisor counts no page faults. The resident pages show most allocations too.
+    faults = int(fields[7]) or int(fields[21])
+    return Use(threads, children, _disk(worker), faults, waits_for_disk, ended_children)
 
 
 def _disk(pid: int) -> int:

@@ -90,9 +90,13 @@ class WorkerWatch:
             stopped_timeout: how long the worker may be stopped by a signal; 0.0 for no limit.
         """
         state, page = self._death.state, self.page
-        worked = page.activity is not Activity.UNOBSERVED and self._computed(now, page.timeouts)
+        if page.turns != self._turn[0]:
+            self._turn = page.turns, now
+        self._is_locked = now - self._turn[1] >= LOCKED_AFTER
+        is_aborted = 0 <= page.watched_iteration <= given_up
+        worked = page.activity is not Activity.UNOBSERVED and self._computed(now, page.timeouts, is_aborted=is_aborted)
         reading = Reading.of(page, stopped=state == b"T", traced=state == b"t", worked=worked, given_up=given_up)
-        activity = self._activity(now, reading.activity, state)
+        activity = self._activity(reading.activity, state)
         reading = reading._replace(activity=activity, stopped_timeout=stopped_timeout)
         verdict = self._hang.look(now, reading) or self._attempt.look(now, page.in_hand)
         return Hang(reading.iteration, verdict, reading.timeouts.grace or GRACE) if verdict is not None else None
@@ -105,20 +109,16 @@ class WorkerWatch:
         # The signal that would show the line may crash a healthy process (``hang_stacks.py``).
         return replace(stall, line="" if stall.activity == STOPPED else UNKNOWN_LINE)
 
-    def _activity(self, now: float, observed: Activity, state: bytes) -> Activity:
+    def _activity(self, observed: Activity, state: bytes) -> Activity:
         """Corrects the worker's own observation, which is out of date while none of its threads can run Python."""
-        if self.page.turns != self._turn[0]:
-            self._turn = self.page.turns, now
-        self._is_locked = now - self._turn[1] >= LOCKED_AFTER
         if observed is Activity.UNOBSERVED or (not self._is_locked and state != b"t"):
             return observed
         if state == b"t" or observed is Activity.DEBUGGER:
             return Activity.DEBUGGER
-        # ``Tensor.item()`` holds the GIL while the driver spins until the GPU is done.
-        waits_for_gpu = self.page.uses_gpu and state == b"R" and not self._computing.computes
-        return Activity.COLLECTIVE if waits_for_gpu else Activity.ELSEWHERE
+        # torch releases the GIL while it waits for a collective or for the GPU.
+        return Activity.ELSEWHERE
 
-    def _computed(self, now: float, limits: Timeouts) -> bool:
+    def _computed(self, now: float, limits: Timeouts, *, is_aborted: bool) -> bool:
         progress = (self.page.pings, self.page.advances)
         interval = max(SHORTEST, limits.shortest / EFFORT_PARTS)
         if progress != self._progress:
@@ -131,7 +131,7 @@ class WorkerWatch:
         # The slight work that counts in a wrapped function takes longer to show.
         window = limits.idle / EFFORT_PARTS if self.page.in_plain_loop else limits.idle
         window = min(LONGEST_WINDOW, window or LONGEST_WINDOW)
-        return self._computing.has_worked(now, max(interval, window))
+        return self._computing.has_worked(now, max(interval, window), is_locked=self._is_locked, is_aborted=is_aborted)
 
     def close(self) -> None:
         """Stops monitoring the worker and closes its progress page."""
