@@ -48,6 +48,7 @@ async def start_keeper(
     epoch: int,
     on_exited: Callable[[ProcessInfo], None],
     on_closed: Callable[[str], None],
+    on_gpu_wait: Callable[[str], None] | None = None,
     linger: float | None = None,
     preload: Sequence[str] | None = None,
     code_directory: str = "",
@@ -65,8 +66,8 @@ async def start_keeper(
         cwd: the job's working directory.
         log: the file to which the fork server's own output is appended.
         epoch: this agent's epoch.
-        on_exited, on_closed: as for ``KeeperConnection``. A new connection repeats the exits that no agent has
-            acknowledged.
+        on_exited, on_closed, on_gpu_wait: as for ``KeeperConnection``. A new connection repeats the exits that no
+            agent has acknowledged.
         linger: seconds without an agent after which the fork server ends all processes and itself; None: never.
         preload: the modules to import before workers start; None: the fork server's own list.
         code_directory: for the job's copy of Seamark. If the copy is there already, the fork server is started from it.
@@ -106,7 +107,7 @@ async def start_keeper(
     try:
         async with asyncio.timeout(READY_TIMEOUT):
             sock = await _connect_to_child(process, socket_path, log)
-            connection = KeeperConnection(sock, on_exited, on_closed, process)
+            connection = KeeperConnection(sock, on_exited, on_closed, process, on_gpu_wait)
             try:
                 return await _say_hello(connection, epoch, READY_TIMEOUT)
             except KeeperError as error:
@@ -130,6 +131,7 @@ async def find_keeper(
     epoch: int,
     on_exited: Callable[[ProcessInfo], None],
     on_closed: Callable[[str], None],
+    on_gpu_wait: Callable[[str], None] | None = None,
     timeout: float = READY_TIMEOUT,
 ) -> KeeperClient:
     """Connects to a running fork server, which may still be importing modules.
@@ -139,7 +141,7 @@ async def find_keeper(
         process: the fork server's process, if it is known. If the socket was removed and this process lives, the agent
             tells it to create the socket again.
         epoch: this agent's epoch. Fork servers refuse an agent whose epoch is lower than that of an earlier one.
-        on_exited, on_closed: as for ``start_keeper``.
+        on_exited, on_closed, on_gpu_wait: as for ``start_keeper``.
         timeout: seconds until the fork server has to listen, and then to answer.
 
     Raises:
@@ -152,7 +154,7 @@ async def find_keeper(
         if found is None:
             raise KeeperError("closed", f"no fork server answers on {socket_path}: {error.strerror}") from error
         sock = found
-    connection = KeeperConnection(sock, on_exited, on_closed)
+    connection = KeeperConnection(sock, on_exited, on_closed, on_gpu_wait=on_gpu_wait)
     try:
         return await _say_hello(connection, epoch, timeout)
     except BaseException as error:

@@ -37,6 +37,7 @@ class KeeperConnection:
             is answered, because both packets may arrive together.
         on_closed: called once with the reason when the connection is lost, but not after ``close``.
         child: the fork server, if this process has started it.
+        on_gpu_wait: called with a sentence for the user when a long wait for GPU memory begins or ends.
     """
 
     superseded = False
@@ -50,12 +51,14 @@ class KeeperConnection:
         on_exited: Callable[[ProcessInfo], None],
         on_closed: Callable[[str], None],
         child: subprocess.Popen[bytes] | None = None,
+        on_gpu_wait: Callable[[str], None] | None = None,
     ) -> None:
         self.socket = sock
         self.closed = asyncio.Event()
         self._child = child
         self._on_exited = on_exited
         self._on_closed = on_closed
+        self._on_gpu_wait = on_gpu_wait
         self._loop = asyncio.get_running_loop()
         self._last_id = 0
         self._answers: dict[int, Answers] = {}
@@ -142,6 +145,9 @@ class KeeperConnection:
         message = packet.message
         if message["type"] == "exited":
             self._on_exited(convert(message, ProcessInfo))
+        elif message["type"] == "gpu_wait":
+            if self._on_gpu_wait is not None:
+                self._on_gpu_wait(message["text"])
         elif message["type"] == "superseded":
             self.superseded = True
             self._lose(f"an agent of epoch {message['epoch']} has taken over the fork server")

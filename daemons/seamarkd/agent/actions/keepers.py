@@ -9,6 +9,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Protocol
 
+from seamark._protocol.messages import GPU_WAIT
 from seamark._protocol.releases import VERSION
 from seamarkd.agent.actions.connect_keeper import find_keeper, start_keeper
 from seamarkd.agent.actions.exits import Exits
@@ -191,7 +192,11 @@ class Keepers:
             "epoch": self._epoch,
             "on_exited": lambda process: self._exits.exited(job, process),
             "on_closed": lambda why: self._on_fork_server_lost(job, why),
+            "on_gpu_wait": lambda sentence: self._tell_of_gpu_wait(job, sentence),
         }
+
+    def _tell_of_gpu_wait(self, job: str, sentence: str) -> None:
+        self._perform([note(job, f"{job}/0", "agent", f"on node {self._core.node.name}, {sentence}", GPU_WAIT)])
 
     def _on_fork_server_lost(self, job: str, why: str) -> None:
         running = self._jobs.get(job)

@@ -30,6 +30,7 @@ descriptor comes with a short packet.
     any                                             error {code, error}
     (not requested)                                 exited {slot, incarnation, status, core, at, ...}; for a failure
                                                     as soon as the script is over, and again if a destructor hangs
+    (not requested)                                 gpu_wait {text}; what a restart waits for (`slow_exits`)
     (not requested)                                 superseded {epoch}
     (not requested)                                 error {code: unexpected, error}; the keeper ends after it
 

@@ -6,6 +6,7 @@ from typing import assert_never
 
 from seamark._base.job_settings import LEAVE_OUT
 from seamark._protocol.messages import (
+    GPU_WAIT,
     AbortJob,
     BucketReport,
     DrillReport,
@@ -44,6 +45,10 @@ class RankReports:
         has_changed = False
         report = message.report
         match report:
+            case Note() if report.code == GPU_WAIT:
+                # Each restart on each node may bring such notes, which would leave no room for others.
+                job.texts.notice = report.text
+                has_changed = True
             case Note():
                 has_changed = add_note_of_rank(job.texts.notes, job.texts.coded_notes, report)
             case SaveReport():

@@ -28,9 +28,8 @@ from ..shared import marks
 # resource tracker.
 LEFTOVER_GRACE_SECONDS = 1.0
 LEFTOVER_CHECK_SECONDS = 0.02
-# After SIGKILL. Then the worker runs beside processes that can't be killed (uninterruptible sleep, another user's). A
-# killed process keeps its GPU memory while the kernel frees its pinned pages, which takes seconds for a large snapshot.
-# The other ranks wait 30 s for the worker.
+# After SIGKILL. Then the worker runs beside processes that can't be killed (uninterruptible sleep, another user's). The
+# other ranks wait 30 s for the worker. With a GPU it waits longer, because it needs their memory (`slow_exits`).
 LEFTOVER_GIVE_UP_SECONDS = 20.0
 
 # At a stop: the pause between two checks before and after the grace period, and how long after it to go on trying to

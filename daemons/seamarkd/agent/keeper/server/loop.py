@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import select
 import signal
@@ -47,6 +48,7 @@ from .cleanup import LEFTOVER_CHECK_SECONDS, STOP_CHECK_SECONDS, Alive, Stop, Wa
 from .connection import Connection, Listener
 from .endings import Ending
 from .launch import Launcher
+from .slow_exits import LOOK_SECONDS, SlowExits
 
 # With --linger, how long a new keeper waits for its first agent at least.
 FIRST_AGENT_SECONDS = 60.0
@@ -81,6 +83,7 @@ class Keeper:
         self._endings: dict[int, Ending] = {}
         """Workers in interpreter shutdown, by PID. Failed workers are no longer in the living records."""
         self._waiting = WaitingWorkers()
+        self._slow_exits = SlowExits()
         self._reserved = ReservedDescriptor()
         self._stop: Stop | None = None
         self._stop_requests: list[tuple[Connection, int | None]] = []
@@ -140,6 +143,7 @@ class Keeper:
             self._reap()
             now = time.monotonic()
             self._watch_endings(now)
+            self._watch_slow_exits(now, self._unfinished_workers())
             if self._writer.tick(now):
                 for connection, request in self._stop_requests:
                     connection.send({"type": "saving", "id": request})
@@ -211,6 +215,9 @@ class Keeper:
             pauses.append(STOP_CHECK_SECONDS if self._writer.is_awaited else self._stop.pause(now))
         if self._waiting.blocked:
             pauses.append(LEFTOVER_CHECK_SECONDS)
+        if self._records.workers() and has_gpu():
+            # No event says that a worker has begun to exit.
+            pauses.append(LOOK_SECONDS)
         return [fd for fd, _ in poll.poll(max(0.0, min(pauses)) * 1000 if pauses else None)]
 
     def _answer(self, connection: Connection) -> ForkedChild | None:
@@ -295,6 +302,24 @@ class Keeper:
         """The process ids of workers whose failure was reported, and which still run their destructors."""
         return {pid for pid, ending in self._endings.items() if ending.status != 0 and not ending.record.hung}
 
+    def _unfinished_workers(self) -> set[int]:
+        """The process ids of the workers whose script has not succeeded, until they are reaped."""
+        return (self._records.workers() - self._endings.keys()) | self._failed_endings()
+
+    def _watch_slow_exits(self, now: float, pids: Iterable[int]) -> None:
+        """On a host with GPUs, follows those of these processes that exit, and tells the user if that takes long."""
+        if not has_gpu() or (self._stop is not None and self._stop.final):
+            return
+        # Without a free descriptor, /proc can't be read.
+        with contextlib.suppress(OSError):
+            self._slow_exits.update(
+                now, [pid for pid in {*pids, *self._slow_exits.pids} if is_dying(pid) and lives(pid)]
+            )
+        if sentence := self._slow_exits.news(now):
+            log_line(sentence)
+            if self._agent is not None:
+                self._agent.send({"type": "gpu_wait", "text": sentence})
+
     def _push_exit(self, record: Record) -> None:
         if self._agent is not None:
             self._agent.send({"type": "exited", **record.describe()})
@@ -310,7 +335,8 @@ class Keeper:
                 # A killed worker runs no code while the kernel frees its memory, so the next one need not wait for
                 # that. With a GPU it must, because it needs the GPU memory of the killed one.
                 leftovers = [pid for pid in leftovers if pid not in self._records.living]
-            if self._waiting.unblock(now, leftovers) and leftovers:
+            self._watch_slow_exits(now, leftovers)
+            if not self._slow_exits.awaited(now) and self._waiting.unblock(now, leftovers) and leftovers:
                 log_line(f"starting a worker although processes of the previous worker can't be killed: {leftovers}")
         for record in self._waiting.take_ready():
             record.open_gate()
@@ -518,6 +544,7 @@ class Keeper:
         cleaners = {pid for pid, command in commands.items() if is_resource_tracker(command)}
         loggers = {pid: parent_of(pid) for pid in commands if logger_packages.is_logger_command(commands[pid])}
         alive = Alive(workers, self._records.stores(), below, has_ranks, cleaners, loggers, self._of_shell(below or ()))
+        self._watch_slow_exits(now, alive.pids(stores=False))
         is_over = stop.over(now, alive)
         if stop.final and (is_over or not alive.workers):
             self._writer.finish(now)
@@ -525,6 +552,9 @@ class Keeper:
             send_signals(stop.signals(now, alive))
             return False
         unkillable = alive.pids(stores=stop.final) + sorted(self._writer.pids if stop.final else ())
+        if not stop.final:
+            # The next workers wait for these.
+            unkillable = [pid for pid in unkillable if pid not in self._slow_exits.awaited(now)]
         if unkillable:
             log_line(f"gave up on processes that can't be killed: {unkillable}")
         for connection, request in self._stop_requests:
