@@ -219,7 +219,8 @@ def test_a_program_is_started_with_huge_pages_and_then_has_the_environment_of_th
     own: str | None, given: str
 ) -> None:
     env = {"RANK": "1"} | ({} if own is None else {"GLIBC_TUNABLES": own})
-    started = with_huge_pages(env)
+    assert with_huge_pages(env, page_size=65_536)["GLIBC_TUNABLES"] == (own or "")
+    started = with_huge_pages(env, page_size=4096)
     assert started["GLIBC_TUNABLES"] == given
     restore(started)
     assert started == env
