@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import os
+from types import SimpleNamespace
 
 import pytest
 
 from seamarkd.agent.keeper.imports import preload
-from seamarkd.agent.keeper.imports.first_import import no_effect_warning, sort_changes, threads_asked_for
+from seamarkd.agent.keeper.imports.first_import import APPLY, no_effect_warning, sort_changes, threads_asked_for
 
 SETTINGS = ("torch._dynamo.config", "torch._inductor.config")
 READERS = {
@@ -85,3 +86,12 @@ def test_readers_of_a_variable_are_recorded_but_not_copies_of_the_environment(mo
 )
 def test_the_thread_count_is_read_from_omp_and_mkl_variables(environ: dict[str, str], count: int) -> None:
     assert threads_asked_for(environ) == count
+
+
+@pytest.mark.parametrize("older", ["max_split_size_mb:64", ""])
+def test_the_older_variable_of_the_allocator_wins_as_in_torch(older, monkeypatch):
+    monkeypatch.setenv("PYTORCH_ALLOC_CONF", "expandable_segments:True")
+    monkeypatch.setenv("PYTORCH_CUDA_ALLOC_CONF", older)
+    applied = []
+    APPLY["allocator"](SimpleNamespace(_C=SimpleNamespace(_accelerator_setAllocatorSettings=applied.append)))
+    assert applied == [older]

@@ -202,7 +202,8 @@ def _apply_threads(torch: Any) -> None:
 
 
 def _configure_allocator(torch: Any) -> None:
-    text = os.environ.get("PYTORCH_ALLOC_CONF") or os.environ.get("PYTORCH_CUDA_ALLOC_CONF", "")
+    # As in torch, the older variable wins, even if it is empty.
+    text = os.environ.get("PYTORCH_CUDA_ALLOC_CONF", os.environ.get("PYTORCH_ALLOC_CONF", ""))
     for name in ("_accelerator_setAllocatorSettings", "_cuda_cudaCachingAllocator_set_allocator_settings"):
         if hasattr(torch._C, name):
             getattr(torch._C, name)(text)
