@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -10,7 +11,9 @@ import psutil
 
 from seamark._base.cgroups import CGROUPS, OWN_CGROUP, hierarchies
 
-FILES = {1: ("memory.limit_in_bytes", "memory.usage_in_bytes"), 2: ("memory.max", "memory.current")}
+LIMITS = {1: ("memory.limit_in_bytes",), 2: ("memory.max", "memory.high")}
+"""The files with a cgroup's limits, by its version. Beyond ``memory.high``, the kernel throttles its processes."""
+USAGE = {1: "memory.usage_in_bytes", 2: "memory.current"}
 PAGE_CACHE = {1: ("total_active_file", "total_inactive_file"), 2: ("active_file", "inactive_file")}
 """The lines of ``memory.stat`` that count the page cache, by the version of cgroups."""
 
@@ -31,10 +34,11 @@ def _limits(cgroups: Path, own: Path) -> Iterator[tuple[int, int]]:
     yield host.total, host.available
     cgroup = own.read_text() if own.exists() else ""
     for version, directories in hierarchies("memory", cgroup, cgroups):
-        for directory in directories:
+        for directory, limit_file in itertools.product(directories, LIMITS[version]):
             # Without a limit, the file is missing or has the word "max".
             with contextlib.suppress(OSError, ValueError, KeyError):
-                limit, usage = (int((directory / name).read_text()) for name in FILES[version])
+                limit = int((directory / limit_file).read_text())
+                usage = int((directory / USAGE[version]).read_text())
                 counts = dict(line.split() for line in (directory / "memory.stat").read_text().splitlines())
                 cached = sum(int(counts[name]) for name in PAGE_CACHE[version])
                 # A data set of many files fills the kernel's caches of names.

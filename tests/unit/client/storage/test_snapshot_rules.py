@@ -96,6 +96,10 @@ def test_the_limit_of_a_container_counts_and_its_page_cache_is_free(tmp_path: Pa
     for name, text in {"max": "1000", "current": "900", "stat": "active_file 30\ninactive_file 20\nshmem 5"}.items():
         (tmp_path / f"job/memory.{name}").write_text(text)
     assert free_bytes(tmp_path, tmp_path / "own") == 150
+    (tmp_path / "job/memory.high").write_text("max\n")
+    assert free_bytes(tmp_path, tmp_path / "own") == 150
+    (tmp_path / "job/memory.high").write_text("920\n")
+    assert free_bytes(tmp_path, tmp_path / "own") == 70
 
 
 def as_a_gpu_does(tensor):
