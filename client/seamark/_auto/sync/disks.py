@@ -23,6 +23,10 @@ from seamark._objects.mount import DRIVERS
 NETWORK = re.compile(
     r"nfs|lustre|gpfs|beegfs|ceph|cifs|smb|gluster|wekafs|panfs|juicefs|sshfs|daos|mfs|moosefs|lizardfs"
 )
+OF_HYPERVISOR = ("virtiofs", "9p")
+"""Some GPU clouds give their shared file systems to a virtual machine in these ways."""
+OF_SANDBOX = ("none", "kataShared")
+"""The sources under which gVisor and Kata mount a container's own disks in the same ways."""
 AT_FDCWD, STATX_BTIME, BTIME_OFFSET = -100, 0x800, 80
 INHERITED = "seamark-inherited"
 """The name of the file in memory that lists the descriptors which a forked child has got from its parent."""
@@ -48,11 +52,14 @@ def mount_of(path: str, mounts: str) -> tuple[str, str]:
     for source, place, kind, *_ in (line.split(" ") for line in mounts.splitlines()):
         place = re.sub(r"\\([0-7]{3})", lambda code: chr(int(code[1], 8)), place).rstrip("/")
         if f"{path}/".startswith(f"{place}/") and len(place) >= len(found[0]):
-            is_shared = (
-                NETWORK.search(kind) or source.startswith("mfs#") or DRIVERS.search(source if kind == "fuse" else kind)
-            )
-            found = place, source if is_shared else ""
+            found = place, source if _is_on_network(source, place, kind) else ""
     return found
+
+
+def _is_on_network(source: str, place: str, kind: str) -> bool:
+    if kind in OF_HYPERVISOR:
+        return bool(place) and source not in OF_SANDBOX
+    return bool(NETWORK.search(kind) or source.startswith("mfs#") or DRIVERS.search(source if kind == "fuse" else kind))
 
 
 def disk_of(directory: str) -> Disk:

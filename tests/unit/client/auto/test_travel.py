@@ -564,6 +564,20 @@ def test_the_setup_code_of_a_restart_is_no_training():
     assert training_periods(marks, is_strict=True) == [(3.5, 8.0), (12.0, float("inf"))]
 
 
+@pytest.mark.parametrize(
+    ("mount", "source"),
+    [
+        ("team /data virtiofs rw", "team"),
+        ("share /data 9p rw", "share"),
+        ("none /data 9p rw", ""),
+        ("kataShared /data virtiofs rw", ""),
+        ("root / virtiofs rw", ""),
+    ],
+)
+def test_a_mount_from_the_hypervisor_is_shared_unless_it_is_the_disk_of_a_sandbox(mount, source):
+    assert disks.mount_of("/data/run", mount)[1] == source
+
+
 def test_which_file_systems_are_shared():
     mounts = "/dev/a / ext4 rw\nserver:/x /shared\\040disk nfs4 rw\n/dev/b /scratch xfs rw"
     found = [disks.mount_of(path, mounts) for path in ("/home", "/shared disk/a", "/scratch")]
