@@ -14,6 +14,7 @@ from torch.distributed.run import config_from_args, get_args_parser
 
 from seamark._torch import nccl
 from seamarkd.cli.main import cli
+from seamarkd.cli.run import workers
 from seamarkd.cli.run.command import run
 from seamarkd.cli.run.shown_ranks import STDERR, STDOUT, ShownRanks, Streams
 from seamarkd.cli.run.torchrun_options import TorchrunOptions, common_name, full_name, given_options, notes
@@ -219,3 +220,12 @@ def test_workers_get_the_variables_that_torchrun_sets() -> None:
     assert nccl.settings(made())["TORCH_NCCL_ASYNC_ERROR_HANDLING"] == "0", "restarts in process need it"
     with pytest.raises(click.UsageError, match="number 1 has no ="):
         worker_environment({}, ["secret"], role="", virtual_local_rank=False)
+
+
+@pytest.mark.parametrize("kind", ["gpu", "auto"])
+def test_torch_counts_the_gpus_that_a_job_may_use(kind, tmp_path, monkeypatch) -> None:
+    """The host has eight device files, of which a cgroup allows two."""
+    (tmp_path / "torch.py").write_text("class cuda:\n    device_count = lambda: 2\n")
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    monkeypatch.setattr(workers, "find_gpus", lambda _: Gpus(8, 8))
+    assert workers.count_workers(kind, 1, None, sys.executable, standalone=True) == 2

@@ -49,7 +49,7 @@ from seamarkd.remote.client import ask_coordinator
 Counted = Literal["gpu", "cpu", "auto", "xpu"]
 MAX_WORKERS = 1_000
 VISIBLE = "CUDA_VISIBLE_DEVICES"
-COUNT_XPUS = "import torch; print(torch.xpu.device_count())"
+COUNT_DEVICES = "import torch; print(torch.{}.device_count())"
 OF_OPTIONS = (
     VIRTUAL_LOCAL_RANK,
     SEPARATE_STDERR,
@@ -102,7 +102,11 @@ def count_workers(asked: int | Counted, min_nodes: int, config: Path | None, pyt
     if asked == "xpu":
         return intel_gpus(python)
     if standalone:
-        return on_this_host(asked, find_gpus(os.environ), len(os.sched_getaffinity(0)))
+        gpus = find_gpus(os.environ)
+        if asked == "gpu" or (asked == "auto" and gpus.installed):
+            # The device files don't show MIG, or the GPUs that a cgroup hides.
+            gpus = gpus._replace(visible=devices_of_torch(python, "cuda"))
+        return on_this_host(asked, gpus, len(os.sched_getaffinity(0)))
     nodes = ask_coordinator(config, StatusRequest, CoordinatorStatus).nodes
     slots = [node.slots for node in nodes if not (node.draining or node.unhealthy or node.quarantine)]
     return on_nodes(asked, slots, min_nodes, os.environ)
@@ -140,14 +144,20 @@ def on_nodes(kind: Counted, slots: Iterable[int], min_nodes: int, environ: Mappi
     return visible or count
 
 
+def devices_of_torch(python: str, module: str) -> int:
+    """Returns the number of devices that ``torch.<module>`` finds on this host, as torchrun does."""
+    done = subprocess.run([python, "-c", COUNT_DEVICES.format(module)], capture_output=True, text=True, check=False)
+    count = done.stdout.strip().rpartition("\n")[2]
+    return int(count) if done.returncode == 0 and count.isdecimal() else 0
+
+
 def intel_gpus(python: str) -> int:
-    """Returns the number of Intel GPUs on this host. Only torch can count them, so it is run in a subprocess.
+    """Returns the number of Intel GPUs on this host.
 
     Raises:
         click.UsageError: torch finds no Intel GPU.
     """
-    done = subprocess.run([python, "-c", COUNT_XPUS], capture_output=True, text=True, env=os.environ, check=False)
-    count = int(done.stdout) if done.returncode == 0 and done.stdout.strip().isdecimal() else 0
+    count = devices_of_torch(python, "xpu")
     if not count:
         raise click.UsageError("--nproc-per-node xpu: torch finds no Intel GPU on this host: write a number")
     return min(MAX_WORKERS, count)
