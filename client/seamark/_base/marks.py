@@ -28,6 +28,18 @@ It excludes "unlimited", the usual limit of an unmarked process: -1 up to Python
 LIFE_BITS = 22
 
 
+def _carrier() -> int:
+    """Returns the limit that carries the marks. gVisor can't set that of file locks, but has another unused one."""
+    try:
+        resource.prlimit(0, RLIMIT_LOCKS, resource.prlimit(0, RLIMIT_LOCKS))
+    except OSError:
+        return resource.RLIMIT_RSS
+    return RLIMIT_LOCKS
+
+
+CARRIER = _carrier()
+
+
 def mark_of(door: str, slot: str, incarnation: str) -> int:
     """Returns the mark for one incarnation of a worker.
 
@@ -60,14 +72,14 @@ def put_mark(pid: int, mark: int) -> None:
     Raises:
         OSError, ValueError: the hard limit of file locks is below the mark.
     """
-    _, hard = resource.prlimit(pid, RLIMIT_LOCKS)
-    resource.prlimit(pid, RLIMIT_LOCKS, (mark, hard))
+    _, hard = resource.prlimit(pid, CARRIER)
+    resource.prlimit(pid, CARRIER, (mark, hard))
 
 
 def mark_on(pid: int) -> int:
     """The mark of a process; 0 if it has none, has ended, or belongs to another user."""
     try:
-        soft, _ = resource.prlimit(pid, RLIMIT_LOCKS)
+        soft, _ = resource.prlimit(pid, CARRIER)
     except (ProcessLookupError, PermissionError):
         return 0
     return soft if soft in MARKS else 0
@@ -80,7 +92,7 @@ def marked() -> dict[int, int]:
     for name in os.listdir("/proc"):
         if name.isdecimal():
             try:
-                soft, _ = resource.prlimit(int(name), RLIMIT_LOCKS)
+                soft, _ = resource.prlimit(int(name), CARRIER)
             except (ProcessLookupError, PermissionError):
                 continue
             if soft in MARKS:

@@ -57,6 +57,29 @@ _madvise, _fallocate = _libc.madvise, _libc.fallocate
 _madvise.argtypes = (ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int)
 _fallocate.argtypes = (ctypes.c_int, ctypes.c_int, ctypes.c_int64, ctypes.c_int64)
 
+_for_locks: dict[int, int] = {}
+"""By a memory's inode, the open file that has this process's locks on it."""
+
+
+def _open_for_locks(fd: int) -> int:
+    """Returns such a file. The locks of ``lockf`` would end whenever the process closes any descriptor or mapping."""
+    inode = os.fstat(fd).st_ino
+    if inode not in _for_locks:
+        opened = os.open(f"/proc/self/fd/{fd}", os.O_RDWR | os.O_CLOEXEC)
+        # Another thread may have been faster.
+        if _for_locks.setdefault(inode, opened) != opened:
+            os.close(opened)
+    return _for_locks[inode]
+
+
+def _drop_inherited_locks() -> None:
+    while _for_locks:
+        with contextlib.suppress(OSError):
+            os.close(_for_locks.popitem()[1])
+
+
+os.register_at_fork(after_in_child=_drop_inherited_locks)
+
 
 class Area(NamedTuple):
     """A region of host memory with a header and bulk data.
@@ -119,11 +142,14 @@ class Area(NamedTuple):
     @contextlib.contextmanager
     def locked(self) -> Iterator[None]:
         """Locks the area against other processes. Unlike with `held`, a forked child does not inherit the lock."""
-        fcntl.lockf(self.fd, fcntl.LOCK_EX, 1, self.start)
+        own = _open_for_locks(self.fd)
+        fcntl.fcntl(own, _F_OFD_SETLKW, self._lock())
+        pid = os.getpid()
         try:
             yield
         finally:
-            fcntl.lockf(self.fd, fcntl.LOCK_UN, 1, self.start)
+            if pid == os.getpid():
+                fcntl.fcntl(own, _F_OFD_SETLKW, self._lock(fcntl.F_UNLCK))
 
     def allocated(self) -> int:
         """Returns the allocated size of the area's data in bytes."""
@@ -150,8 +176,13 @@ class Area(NamedTuple):
         return mapping
 
     def free(self) -> None:
-        """Releases the memory of the area's header and data."""
-        _fallocate(self.fd, _FREE_PAGES, self.start, _WINDOW)
+        """Releases the memory of the area's header and data.
+
+        gVisor can't do that. There the area is only emptied, and `allocated` still counts its memory.
+        """
+        if _fallocate(self.fd, _FREE_PAGES, self.start, _WINDOW):
+            for offset in (*_HEADERS, _DATA):
+                os.pwrite(self.fd, bytes(_PREAMBLE.size), self.start + offset)
 
     @contextlib.contextmanager
     def held(self) -> Iterator[None]:
@@ -166,8 +197,8 @@ class Area(NamedTuple):
             return bool(_LOCK.unpack(fcntl.fcntl(self.fd, _F_OFD_GETLK, self._lock()))[0] != fcntl.F_UNLCK)
         return False
 
-    def _lock(self) -> bytes:
-        return _LOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, self.start, 1, 0)
+    def _lock(self, kind: int = fcntl.F_WRLCK) -> bytes:
+        return _LOCK.pack(kind, os.SEEK_SET, self.start, 1, 0)
 
     def _preambles(self) -> Iterator[tuple[tuple[int, ...], int]]:
         for place in (self.start + offset for offset in _HEADERS):

@@ -144,3 +144,41 @@ def test_a_variable_that_names_another_file_gives_no_memory_and_leaves_the_file_
             monkeypatch.setenv(MEMORY_FD, number)
             assert host_memory() is None
     assert (tmp_path / "file").read_bytes() == b""
+
+
+def test_a_lock_outlasts_the_other_descriptors_and_mappings_of_its_process(fd: int) -> None:
+    memory = HostMemory(fd)
+    area = memory.area("record")
+    with area.locked():
+        memory.area("another").map(MEGABYTE).close()
+        assert area.is_held()
+    assert not area.is_held()
+
+
+def test_a_forked_child_does_not_keep_the_lock_of_a_process_that_has_died(fd: int) -> None:
+    program = f"""
+import os
+from seamark._worker.host.host_memory import HostMemory
+with HostMemory({fd}).area("record").locked():
+    if not os.fork():
+        print("forked", flush=True)
+        os.read(0, 1)
+    os._exit(0)
+"""
+    with subprocess.Popen(
+        [sys.executable, "-c", program], pass_fds=[fd], stdin=subprocess.PIPE, stdout=subprocess.PIPE
+    ) as process:
+        assert process.stdout.readline() == b"forked\n"
+        process.wait()
+        assert not HostMemory(fd).area("record").is_held()
+
+
+def test_an_area_is_emptied_where_the_kernel_can_punch_no_hole(fd: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("seamark._worker.host.host_memory._fallocate", lambda *_: -1)
+    area = HostMemory(fd).area("snapshot")
+    area.allocate(area.map(MEGABYTE), 0, MEGABYTE)
+    area.map_numbers()[0] = 7.0
+    for header in (b"first", b"second"):
+        area.write_header(header)
+    area.free()
+    assert (area.read_header(), area.read_numbers(), area.allocated()) == (b"", (0.0, 0.0), MEGABYTE)
