@@ -41,17 +41,23 @@ seen = {json.loads(line)["sha256"] for line in REPORTS.read_text().splitlines()}
 steps_of_process = 0
 
 
+def inner_tensors(tensor):
+    """The plain tensors in a DTensor or in one of torchao."""
+    if not hasattr(tensor, "__tensor_flatten__"):
+        return [tensor]
+    inner = (getattr(tensor, name) for name in tensor.__tensor_flatten__()[0])
+    return [part for each in inner if torch.is_tensor(each) for part in inner_tensors(each)]
+
+
 def after_update(optimizer, *_):
     global steps_of_process
     callers = {frame.f_code.co_name for frame, _ in traceback.walk_stack(None)}
     if not optimizer.defaults or "init_optim_state" in callers:
         # torchtitan's container of optimizers is one too, and lets them make an empty step before it loads a state.
         return
-    weights = [
-        getattr(weight, "_local_tensor", weight) for group in optimizer.param_groups for weight in group["params"]
-    ]
+    weights = [weight for group in optimizer.param_groups for weight in group["params"]]
     states = [value for entry in optimizer.state.values() for value in entry.values() if torch.is_tensor(value)]
-    tensors = (getattr(tensor, "_local_tensor", tensor).detach().cpu().contiguous() for tensor in weights + states)
+    tensors = (part.detach().cpu().contiguous() for tensor in weights + states for part in inner_tensors(tensor))
     digest = hashlib.sha256(b"".join(tensor.reshape(-1).view(torch.uint8).numpy().tobytes() for tensor in tensors))
     seen.add(digest.hexdigest())
     steps_of_process += 1

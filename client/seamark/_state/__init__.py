@@ -8,6 +8,9 @@
 position. For loops with commits, ``own_state`` holds the small objects. Both kinds of loop use ``loaders`` and, for RNG
 state, ``random_numbers``.
 
+``subclasses`` handles tensor subclasses such as torchao's, ``paged_state`` the paged optimizers of bitsandbytes, and
+``extra_state`` the pickles of Transformer Engine.
+
 ``loop_position`` defines the loop position, ``variables`` saves the script's variables, and ``megatron`` saves
 Megatron-Core's state. ``trained`` finds the tensors that an optimizer updates, ``unchanged`` omits frozen weights,
 ``last_bits`` compares them across hardware, and ``finite`` detects NaN and inf. During a restore, ``in_place``

@@ -16,10 +16,11 @@ import torch
 from torch import nn
 
 from seamark._state.encoding import CARRIERS, pack
+from seamark._state.subclasses import by_owner, load_parts, with_parts
 from seamark._state.transfer import broadcast
 from seamark._torch.group import gather
 from seamark._torch.modules import non_persistent_buffers, own_buffers
-from seamark._torch.tensors import local
+from seamark._torch.tensors import is_wrapper
 
 Key = tuple[str, str]
 """The name of a model, and the name of a buffer in it."""
@@ -65,7 +66,7 @@ class Buffers:
 
     def present(self, model: str) -> dict[str, torch.Tensor]:
         """The buffers of a model as they are now, by name."""
-        return {key: local(buffer) for (name, key), buffer in self._current().items() if name == model}
+        return with_parts({key: buffer for (name, key), buffer in self._current().items() if name == model})
 
     def named(self) -> dict[str, torch.Tensor]:
         """The buffers as they are now, by their full names."""
@@ -73,12 +74,16 @@ class Buffers:
 
     def load(self, model: str, packed: Mapping[str, torch.Tensor]) -> None:
         """Loads saved buffers into ``model`` and records them as committed."""
-        for name in self.packed(model).keys() - packed.keys():
+        saved = by_owner(packed)
+        for name in self.packed(model).keys() - saved.keys():
             if self._is_persistent((model, name)):
                 self._set((model, name), None)
-        for name, value in packed.items():
-            if not self._is_cache((model, name), value):
-                self._set((model, name), value)
+        present = self._all()
+        for name, parts in saved.items():
+            if is_wrapper(buffer := present.get((model, name))):
+                load_parts(buffer, parts)
+            elif not self._is_cache((model, name), parts[""]):
+                self._set((model, name), parts[""])
         self.keep()
 
     def share(self) -> bool:

@@ -21,7 +21,7 @@ import xxhash
 from seamark._state.encoding import bytes_of, dense, host_pieces, pack
 from seamark._state.schema import Content
 from seamark._torch import gpu
-from seamark._torch.tensors import local
+from seamark._torch.tensors import is_wrapper, local, readable_parts
 
 ROW_WORDS = 1024
 ROW_BYTES = 4 * ROW_WORDS
@@ -140,6 +140,8 @@ def checksum(tensor: torch.Tensor) -> int:
 
     Callers rely on the result being 0 for empty and all-zero tensors. Checkpoints store it for frozen weights.
     """
+    if is_wrapper(tensor):
+        return sum(map(checksum, readable_parts(tensor))) % 2**62
     if not tensor.numel():
         return 0
     data, whole = bytes_of(tensor), tensor.nbytes // 8 * 8

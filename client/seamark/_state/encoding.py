@@ -28,7 +28,7 @@ import torch
 from seamark._state.skeletons import DEPTH_LIMIT, DICT, INT, LIST, ORDERED, TENSOR, TUPLE, HealingError, read_skeleton
 from seamark._torch import gpu
 from seamark._torch.names import STATE_METADATA
-from seamark._torch.tensors import is_sharded
+from seamark._torch.tensors import is_sharded, is_wrapper
 
 HEADER_LIMIT = 32 << 20
 """The maximum size in bytes of a skeleton that one replica group sends to another."""
@@ -85,6 +85,9 @@ class _Packer:
         if kind is torch.Tensor:
             return self._tensor(value)
         if kind not in (list, tuple, dict, OrderedDict):
+            if is_wrapper(value) and not is_sharded(value):
+                advice = "only an importable subclass with __tensor_flatten__ can be saved, and without a gradient"
+                raise self._error(_type_name(kind), advice)
             if isinstance(value, torch.Tensor):
                 raise self._error(_type_name(kind), "make it a plain tensor, as `detach` does with a parameter")
             raise self._error(_type_name(kind), "send tensors and plain data only")
@@ -256,7 +259,8 @@ class _Writer(pickle.Pickler):
         """
         if value is _tensor or value is _same:
             return NotImplemented
-        if isinstance(value, torch.Tensor) and not is_sharded(value) and value.layout is torch.strided:
+        is_plain = isinstance(value, torch.Tensor) and not is_sharded(value) and not is_wrapper(value)
+        if is_plain and value.layout is torch.strided:
             self._room -= value.nbytes
             if self._room >= 0:
                 data, place = bytes(memory_of(value.detach())), gpu.place_of(value.device)

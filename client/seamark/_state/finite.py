@@ -9,14 +9,14 @@ import torch
 
 from seamark._state.checksums import PIECE_BYTES
 from seamark._state.encoding import host_pieces
-from seamark._torch.tensors import largest_magnitudes
+from seamark._torch.tensors import is_readable, largest_magnitudes
 
 FLOATS = {torch.float16, torch.bfloat16, torch.float32, torch.float64, torch.complex64, torch.complex128}
 
 
 def has_floats(value: object) -> bool:
-    """Whether ``value`` is a strided floating-point or complex tensor that `Scan` can check."""
-    return isinstance(value, torch.Tensor) and value.dtype in FLOATS and value.layout is torch.strided
+    """Whether ``value`` is a plain floating-point or complex tensor that `Scan` can check. It skips all others."""
+    return isinstance(value, torch.Tensor) and value.dtype in FLOATS and is_readable(value)
 
 
 def is_finite(tensor: torch.Tensor) -> bool:

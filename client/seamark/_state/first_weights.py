@@ -17,10 +17,11 @@ from seamark._base.ladder import Obstacle, Rung
 from seamark._state.known_losses import note_obstacle
 from seamark._state.schema import BUFFERS, WITHOUT_MODEL, Metadata, PackedState, entries
 from seamark._state.state_dicts import copied
+from seamark._state.subclasses import owner_of
 from seamark._state.training_state import TrainingState
 from seamark._torch import gpu
 from seamark._torch.group import own_rank, world_size
-from seamark._torch.tensors import has_memory, local
+from seamark._torch.tensors import has_memory, plain_parts
 from seamark._torch.weight_watch import WATCH, outside_of_transforms
 from seamark._worker.activity.steps import STEPS, timed
 from seamark._worker.errors.hook_errors import contained
@@ -96,12 +97,12 @@ class FirstWeights:
     def note_aliases(self, weights: Iterable[torch.Tensor]) -> None:
         """Notes the weights that the script can read through its own variables, which no watch sees."""
         state = self._state
-        addresses = {local(weight).data_ptr() for weight in weights}
+        addresses = {part.data_ptr() for weight in weights for part in plain_parts(weight)}
         if not addresses or state.is_sharded or self._are_out_of_reach:
             return
         tables = self._present([name for name in self._tables() if name not in self._loose])
         places = ((name, key) for name, table in tables.items() for key in table if has_memory(table[key]))
-        found = [(name, key) for name, key in places if local(tables[name][key]).data_ptr() in addresses]
+        found = [(name, key) for name, key in places if tables[name][key].data_ptr() in addresses]
         room = ALIASED_BYTES
         for name, key in sorted(found, key=lambda place: tables[place[0]][place[1]].nbytes):
             room -= tables[name][key].nbytes
@@ -188,7 +189,7 @@ class FirstWeights:
         tables = self._tables()
 
         def is_needed(name: str, key: str) -> bool:
-            parameter = self._state.parameters.get(name, {}).get(key)
+            parameter = self._state.parameters.get(name, {}).get(owner_of(key))
             return (parameter is not None and parameter.requires_grad) or not self._is_unchanged(name, key)
 
         return {name: {key: value for key, value in tables[name].items() if is_needed(name, key)} for name in names}

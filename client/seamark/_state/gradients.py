@@ -9,9 +9,10 @@ from typing import Any
 import torch
 
 from seamark._state.in_place import can_take
-from seamark._state.state_dicts import parameters_of
+from seamark._state.state_dicts import from_builtin, parameters_of, to_builtin
+from seamark._state.subclasses import is_packed_wrapper, with_wrappers
 from seamark._state.training_state import TrainingState
-from seamark._torch.tensors import from_sparse_parts, has_memory, local, sparse_parts
+from seamark._torch.tensors import from_sparse_parts, has_memory, is_wrapper, local, map_tensors, sparse_parts
 
 OBSERVED_STEPS = 16
 """The number of initial steps in which a process observes gradient reuse. Later, it does so only around snapshots."""
@@ -90,7 +91,7 @@ class Gradients:
         """Returns the gradients that a later step may use, for ``Metadata.gradients``."""
         self._note_used()
         return {
-            name: sparse_parts(parameter.grad) if parameter.grad.is_sparse else local(parameter.grad)
+            name: sparse_parts(parameter.grad) if parameter.grad.is_sparse else to_builtin(local(parameter.grad))
             for name, parameter in self._parameters
             if parameter.grad is not None and not self._is_unused(name, parameter.grad)
         }
@@ -100,6 +101,12 @@ class Gradients:
         for name, parameter in self._parameters:
             if name not in packed:
                 parameter.grad = None
+                continue
+            if is_packed_wrapper(packed[name]) or (
+                is_wrapper(parameter) and not can_take(parameter.grad, packed[name])
+            ):
+                # ``empty_like`` would return a wrapper, although its gradient may be a plain tensor.
+                parameter.grad = from_builtin(_copied_to(parameter.device, packed[name]), parameter)
                 continue
             if not isinstance(packed[name], torch.Tensor):
                 parameter.grad = from_sparse_parts(packed[name], parameter)
@@ -112,3 +119,7 @@ class Gradients:
         if not gradient.is_sparse and not has_memory(gradient):
             return True
         return not self._keeps_all and name in self._used and name not in self._reused and name in self._deleted
+
+
+def _copied_to(device: torch.device, packed: Any) -> Any:
+    return with_wrappers(map_tensors(lambda _, tensor: tensor.to(device, copy=True), packed))

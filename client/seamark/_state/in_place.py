@@ -14,7 +14,8 @@ from typing import Any
 import torch
 
 from seamark._state.state_dicts import parameters_of
-from seamark._torch.tensors import addresses_of, local
+from seamark._state.subclasses import ATTRIBUTES
+from seamark._torch.tensors import addresses_of, is_wrapper, local, unsharded
 
 KeyPath = tuple[Any, ...]
 """The keys and indexes that lead to a tensor."""
@@ -23,6 +24,8 @@ KeyPath = tuple[Any, ...]
 def can_take(existing: Any, values: Any) -> bool:
     """Whether ``values`` can be copied bitwise into the tensor ``existing``."""
     if not all(isinstance(side, torch.Tensor) and side.layout is torch.strided for side in (existing, values)):
+        return False
+    if is_wrapper(existing) or is_wrapper(values):
         return False
     existing, values = local(existing), local(values)
     is_writable = 0 not in existing.stride() and not existing.is_inference()
@@ -110,11 +113,15 @@ class FirstTensors:
 
 def _top_tensors(optimizer: Any) -> list[torch.Tensor]:
     entries = (entry for entry in optimizer.state.values() if isinstance(entry, dict))
-    return [value for entry in entries for value in entry.values() if isinstance(value, torch.Tensor)]
+    values = (value for entry in entries for value in entry.values() if isinstance(value, torch.Tensor))
+    return [tensor for value in values for _, tensor in _tensors_in(value)]
 
 
 def _tensors_in(value: object, path: KeyPath = ()) -> Iterator[tuple[KeyPath, torch.Tensor]]:
-    if isinstance(value, torch.Tensor) and value.layout is torch.strided:
+    if isinstance(value, torch.Tensor) and is_wrapper(value):
+        # The paths are those of its packed form.
+        yield from _tensors_in(vars(unsharded(value)), (*path, ATTRIBUTES))
+    elif isinstance(value, torch.Tensor) and value.layout is torch.strided:
         yield path, value
     elif isinstance(value, dict | list):
         for key, item in value.items() if isinstance(value, dict) else enumerate(value):
@@ -124,6 +131,9 @@ def _tensors_in(value: object, path: KeyPath = ()) -> Iterator[tuple[KeyPath, to
 def _at(value: Any, path: KeyPath) -> Any:
     """Returns the nested item at ``path``, or None. Never inserts a key into a defaultdict."""
     for key in path:
+        if key == ATTRIBUTES and is_wrapper(value):
+            value = vars(unsharded(value))
+            continue
         is_index = isinstance(value, list) and key in range(len(value))
         value = value[key] if is_index else value.get(key) if isinstance(value, dict) else None
     return value

@@ -14,8 +14,9 @@ import torch
 from seamark._state.checksums import checksum
 from seamark._state.schema import KEYS, OFFSETS, OPTIMIZED
 from seamark._state.state_dicts import has_torch_format
+from seamark._state.subclasses import is_packed_wrapper, owner_of
 from seamark._torch.modules import public_name
-from seamark._torch.tensors import offset_of
+from seamark._torch.tensors import is_sharded, offset_of, parts_of, unsharded
 
 
 class Indivisible(RuntimeError):
@@ -52,7 +53,10 @@ class NewPart:
                     model, key = saved[name + OPTIMIZED][index]
                     into = optimizer["state"].setdefault(index, {})
                     for field, item in entry.items():
-                        if isinstance(item, torch.Tensor) and item.dim() and item.shape == saved[model][key].shape:
+                        if is_packed_wrapper(item) or key not in saved.get(model, (key,)):
+                            self._check_same_shard(model, key, saved)
+                            into[field] = item
+                        elif isinstance(item, torch.Tensor) and item.dim() and item.shape == saved[model][key].shape:
                             self._take(model, key, entry, into, field, saved)
                         else:
                             into[field] = item
@@ -77,6 +81,16 @@ class NewPart:
                 raise Indivisible(f"{missing} elements of {name} are in no part of the saved state")
         return self._state
 
+    def _check_same_shard(self, model: str, key: str, saved: Mapping[str, Any]) -> None:
+        """Raises `Indivisible` unless this rank has the saved shard of a parameter whose state is quantized."""
+
+        def shard(state: Mapping[str, Any]) -> list[object]:
+            parts = [each for each in state[model] if owner_of(each) == key]
+            return [(state[model][each].shape, state[model + OFFSETS].get(each)) for each in parts[:1]]
+
+        if shard(saved) != shard(self._wanted):
+            raise _quantized(f"{model}.{key}")
+
     def _take(
         self,
         model: str,
@@ -89,6 +103,8 @@ class NewPart:
         """Copies the overlap of a saved tensor into ``into[field]``, which is shaped like parameter ``key``."""
         name = f"{model}.{key}"
         if _is_flat(saved, model, key) or _is_flat(self._wanted, model, key):
+            if owner_of(key) != key:
+                raise _quantized(owner_of(name))
             raise Indivisible(
                 f"the saved state can't be resharded, because FSDP1 has flattened {public_name(name)}: continue with "
                 "as many ranks as before"
@@ -113,6 +129,13 @@ class NewPart:
         self._missing[id(into[field])] = name, self._missing[id(into[field])][1] - copied
 
 
+def _quantized(name: str) -> Indivisible:
+    return Indivisible(
+        f"the saved state can't be resharded, because each shard has quantized its own part of {public_name(name)} or "
+        "of its optimizer's state: continue with as many shards as before"
+    )
+
+
 def _is_flat(state: Mapping[str, Any], model: str, key: str) -> bool:
     """Whether a state has a parameter without an offset, although it has offsets."""
     return key in state.get(model, ()) and model + OFFSETS in state and key not in state[model + OFFSETS]
@@ -133,5 +156,15 @@ def copy_overlap(into: torch.Tensor, at: Sequence[int], source: torch.Tensor, so
 
 
 def offsets(parameters: Mapping[str, Any], but: Container[int] = ()) -> dict[str, list[int]]:
-    """Returns the offset of this rank's shard in each parameter, except for the ids in ``but``."""
-    return {key: offset_of(parameter) for key, parameter in parameters.items() if id(parameter) not in but}
+    """Returns the offset of this rank's shard in each parameter, except for the ids in ``but``.
+
+    A part of a sharded wrapper has none, unless it has the shape of the shard or is a single number.
+    """
+    found = {}
+    for key, parameter in parameters.items():
+        for suffix, part in parts_of(parameter).items() if id(parameter) not in but else ():
+            if part.shape == unsharded(parameter).shape:
+                found[key + suffix] = offset_of(parameter)
+            elif not is_sharded(parameter) or not part.dim():
+                found[key + suffix] = offset_of(part)
+    return found

@@ -76,6 +76,8 @@ class VariableComparison:
             return is_restored(self._saved["tensors"][saved[1]], self._now["tensors"][now[1]])
         if words in ({"no_grad"}, {"subclass"}, {"table"}):
             return self._same_value(saved[1], now[1])
+        if words == {"wrapper"}:
+            return bool(saved[1] == now[1]) and self._same_values(saved[2], now[2])
         if words == {"objects"}:
             return self._same_values([saved[2]], [now[2]])
         if words == {"members"}:

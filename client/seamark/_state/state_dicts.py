@@ -11,14 +11,15 @@ import numpy as np
 import torch
 from torch import nn
 
-from seamark._torch.tensors import is_sharded, local, shard_of
+from seamark._state.subclasses import packed_wrapper
+from seamark._torch.tensors import is_sharded, is_wrapper, local, unsharded
 
 _UNCHANGED = frozenset({int, float, str, bool, type(None), torch.Tensor})
 """The most common types that `to_builtin` returns as they are."""
 
 
 def to_builtin(state: Any) -> Any:
-    """Returns ``state`` with sharded tensors replaced by local ones, and with built-in numbers and dicts."""
+    """Returns ``state`` with local tensors for sharded ones, with packed wrappers, and built-in numbers and dicts."""
     if type(state) in _UNCHANGED:
         return state
     if isinstance(state, dict):
@@ -27,13 +28,14 @@ def to_builtin(state: Any) -> Any:
         return (list if isinstance(state, list) else tuple)(map(to_builtin, state))
     if isinstance(state, np.generic):
         return state.item()
-    return shard_of(state) if is_sharded(state) else state
+    own = unsharded(state)
+    return packed_wrapper(own) if is_wrapper(own) else own
 
 
 def from_builtin(state: Any, like: Any) -> Any:
     """Reverses `to_builtin`, restoring sharded tensors and dict subclasses wherever ``like`` has them.
 
-    ``like`` is the state of a newly constructed object.
+    ``like`` is the state of a newly constructed object. ``state`` has to have passed ``with_wrappers``.
     """
     if isinstance(state, dict) and isinstance(like, dict):
         entries = {key: from_builtin(value, like.get(key)) for key, value in state.items()}
@@ -96,9 +98,12 @@ def load_exactly(optimizer: torch.optim.Optimizer, state: Any, *, types: bool, d
             loaded.update({key: exact(loaded[key], given[key], parameter) for key in loaded.keys() & given.keys()})
         elif type(loaded) in (list, tuple) and isinstance(given, list | tuple) and len(loaded) == len(given):
             return type(loaded)(exact(*pair, parameter) for pair in zip(loaded, given, strict=True))
+        elif is_wrapper(given) and isinstance(loaded, torch.Tensor):
+            # A cast may have dequantized it.
+            return given if types and (devices or given.device == loaded.device) else loaded
         elif isinstance(loaded, torch.Tensor) and isinstance(given, torch.Tensor) and loaded.shape == given.shape:
             dtype, device = (given if types else loaded).dtype, (given if devices else loaded).device
-            if loaded.shape == parameter.shape and loaded.stride() != parameter.stride():
+            if loaded.shape == parameter.shape and loaded.stride() != parameter.stride() and not is_wrapper(parameter):
                 return torch.empty_like(parameter, dtype=dtype, device=device).copy_(given)
             if (loaded.dtype, loaded.device) != (dtype, device):
                 return given.to(device, dtype)

@@ -22,6 +22,7 @@ from seamark._state.census.census import Census, LoopStart
 from seamark._state.changes import Setup
 from seamark._state.ddp_state import DdpState, is_hook_state
 from seamark._state.encoding import from_bytes, pack, to_bytes
+from seamark._state.extra_state import is_pickle
 from seamark._state.first_weights import FirstWeights, Stretch
 from seamark._state.gradients import Gradients
 from seamark._state.layout import SMALL
@@ -37,6 +38,7 @@ from seamark._state.schema import BUFFERS, PackedState, entries, metadata
 from seamark._state.state_dicts import copied, from_builtin, to_builtin, unprepared
 from seamark._state.stateful import Value, as_value
 from seamark._state.step_size import StepMeter
+from seamark._state.subclasses import load_parts
 from seamark._state.training_state import TrainingState
 from seamark._state.unchanged import UnchangedTensors
 from seamark._state.variables.variables import Variables
@@ -44,7 +46,7 @@ from seamark._torch.ddp import find_earlier_wrappers
 from seamark._torch.fsdp1 import FlatParameters
 from seamark._torch.group import gather, own_rank, world_size
 from seamark._torch.modules import all_buffers, non_persistent_buffers, own_parameters
-from seamark._torch.tensors import is_sharded, local, on_gpu, tensors_in, tree_leaves
+from seamark._torch.tensors import is_sharded, is_wrapper, local, on_gpu, parts_of, tensors_in, tree_leaves
 from seamark._worker.errors.suspects import SUSPECTS
 from seamark._worker.hangs.stall_timeouts import PAUSES
 
@@ -259,7 +261,9 @@ class TrackedState(LoopState):
         """Right after `load`, captures the state again, and returns the names of the objects that differ."""
         now, state = self.packed(), self.state
         names = [*state.parameters, *(name + BUFFERS for name, _ in state.models()), *state.names_of_states()]
-        differing = [name for name in names if name in saved and not is_restored(_wanted(saved[name]), now[name])]
+        # The pickles of equal tensors differ, because they contain addresses.
+        names = [name for name in names if name in saved and not is_pickle(saved[name])]
+        differing = [name for name in names if not is_restored(_wanted(saved[name]), now[name])]
         if differing:
             # The state of a timer changes by itself.
             again = self.packed()
@@ -353,13 +357,15 @@ class TrackedState(LoopState):
         )
         for owner, parameters in self.state.parameters.items():
             for key, parameter in parameters.items():
-                name, found = f"{owner}.{key}", saved.get(owner, {}).get(key)
+                # Any further parts of a wrapper may be optional.
+                suffix, part = next(iter(parts_of(parameter).items()))
+                name, found = f"{owner}.{key}", saved.get(owner, {}).get(key + suffix)
                 if found is None:
-                    yield f"it has no {name}"
+                    yield f"it has no {name}{suffix}"
                 elif (shape := before["parameters"].get(name)) != list(parameter.shape):
                     yield f"{name} had the shape {shape}, and has {list(parameter.shape)} now"
-                elif found.shape != local(parameter).shape:
-                    yield f"a rank had {list(found.shape)} of {name}, and has {list(local(parameter).shape)} now"
+                elif found.shape != part.shape:
+                    yield f"a rank had {list(found.shape)} of {name}, and has {list(part.shape)} now"
 
 
 def unsavable(state: Mapping[str, Any]) -> str:
@@ -393,6 +399,7 @@ def _for_export(model: nn.Module, left_out: Collection[int]) -> dict[str, Any]:
             f"{path}.{key}".lstrip(".") for path, layer in layers for key in non_persistent_buffers(layer)
         ),
         "wrappers": [path for path, layer in layers if isinstance(layer, DistributedDataParallel | nn.DataParallel)],
+        "quantized": {name: tensor.requires_grad for name, tensor in tensors if list(parts_of(tensor)) != [""]},
         "left out": sum(key in left_out for key in first),
         "sharded buffers": any(map(is_sharded, all_buffers(model))),
         "flattened": not FlatParameters([model]).have_original_shapes,
@@ -452,6 +459,8 @@ def _parts_of(name: str, thing: Any) -> Iterator[tuple[str, Any]]:
     elif kind == "PostLocalSGDOptimizer":
         steps = Value(lambda: thing.averager.step, lambda step: setattr(thing.averager, "step", step))
         yield from ((name, thing.optim), (f"{name} averager", steps))
+    elif is_wrapper(thing):
+        yield name, Value(lambda: parts_of(thing), lambda saved: load_parts(thing, saved))
     elif isinstance(thing, torch.Tensor):
         yield name, Value(lambda: local(thing), lambda saved: local(thing).copy_(saved))
     else:

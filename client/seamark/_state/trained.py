@@ -6,8 +6,9 @@ import torch
 
 from seamark._state.finite import has_floats
 from seamark._state.state_dicts import parameters_of
+from seamark._state.subclasses import with_parts
 from seamark._state.training_state import TrainingState
-from seamark._torch.tensors import local
+from seamark._torch.tensors import is_readable
 
 Trained = tuple[dict[str, torch.Tensor], dict[str, torch.Tensor]]
 
@@ -20,14 +21,18 @@ def trained_tensors(state: TrainingState) -> Trained:
     parameters = state.named_parameters()
     names = {id(parameter): name for name, parameter in parameters.items()}
     kept = {
-        f"{owner}'s {str(key).strip()} of {names.get(id(weight)) or f'part {number}'}": local(value)
+        f"{owner}'s {str(key).strip()} of {names.get(id(weight)) or f'part {number}'}": value
         for owner, optimizer in state.optimizers()
         for number, (weight, entry) in enumerate(optimizer.state.items())
         if isinstance(entry, dict)
         for key, value in entry.items()
-        if has_floats(value) and value.dim()
+        if isinstance(value, torch.Tensor) and value.dim()
     }
-    return {name: local(weight) for name, weight in parameters.items() if weight.requires_grad}, kept
+    weights = with_parts({name: weight for name, weight in parameters.items() if weight.requires_grad})
+    return (
+        {name: part for name, part in weights.items() if is_readable(part)},
+        {name: part for name, part in with_parts(kept).items() if has_floats(part)},
+    )
 
 
 def stable_entries(state: TrainingState) -> frozenset[str]:

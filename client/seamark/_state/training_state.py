@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 from collections import Counter
 from collections.abc import Container, Iterator, Mapping
 from typing import Any
@@ -12,12 +13,15 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from seamark._state.buffers import Buffers
 from seamark._state.checksums import checksum
+from seamark._state.extra_state import load_extra_state
 from seamark._state.in_place import FirstTensors, OptimizerTensors
 from seamark._state.megatron import MegatronModels, holds_optimizers
+from seamark._state.paged_state import keeping_pages
 from seamark._state.resharding import offsets
 from seamark._state.schema import BUFFERS, OFFSETS, OPTIMIZED, VERSION, WITHOUT_MODEL, PackedState, entries, metadata
 from seamark._state.settings import Settings
 from seamark._state.state_dicts import (
+    copied,
     from_builtin,
     has_torch_format,
     load_exactly,
@@ -26,11 +30,12 @@ from seamark._state.state_dicts import (
     to_builtin,
 )
 from seamark._state.stateful import Value, as_metric, as_value
+from seamark._state.subclasses import by_owner, load_parts, with_parts, with_wrappers
 from seamark._torch import gpu
 from seamark._torch.fsdp1 import FlatParameters
 from seamark._torch.group import own_rank
 from seamark._torch.modules import all_buffers, scaler_stages
-from seamark._torch.tensors import is_sharded, local, map_tensors, on_gpu, tensors_by_path, tree_leaves
+from seamark._torch.tensors import is_sharded, local, map_tensors, on_gpu, parts_of, tensors_by_path, tree_leaves
 from seamark._worker.activity.updates import UPDATES
 from seamark._worker.calls.running_calls import is_in_wrapped_function
 
@@ -80,7 +85,7 @@ class TrainingState:
         self.buffers = Buffers(dict(self.models()), keeps_values=given_by == BUILD)
         modules = [found for name, model in self.models() for found in model.named_modules(prefix=name)]
         self._in_modules = {
-            f"{path}._extra_state": Value(module.get_extra_state, module.set_extra_state)
+            f"{path}._extra_state": Value(module.get_extra_state, functools.partial(load_extra_state, module))
             for path, module in modules
             if type(module).get_extra_state is not nn.Module.get_extra_state
         }
@@ -91,7 +96,7 @@ class TrainingState:
         """Whether any parameter is sharded. If so, the objects refer to process groups and can't outlive them."""
         self.megatron = MegatronModels()
         self._offsets: dict[str, dict[str, list[int]]] = {}
-        self._backup: list[tuple[nn.Parameter, torch.Tensor]] = []
+        self._backup: list[tuple[nn.Parameter, dict[str, torch.Tensor]]] = []
         self._loaded_into: list[tuple[torch.device, tuple[int, ...]]] | None = None
         """The devices and strides of the parameters at the last `load`."""
         self._not_on_gpu_yet: Mapping[str, list[str]] = {}
@@ -160,12 +165,12 @@ class TrainingState:
         DDP's constructor overwrites them with those of rank 0. If NCCL aborts that broadcast, they get wrong values.
         """
         whole = (parameter for parameter in self.all_parameters() if not is_sharded(parameter))
-        self._backup = [(parameter, parameter.detach().to("cpu", copy=True)) for parameter in whole]
+        self._backup = [(parameter, copied(parts_of(parameter))) for parameter in whole]
 
     def restore_parameters(self) -> None:
         """Restores the parameters from the backup, if any, and frees it so that it can't undo a later update."""
         for parameter, values in self._backup:
-            parameter.data.copy_(values)
+            load_parts(parameter, values)
         self.drop_backup()
 
     def drop_backup(self) -> None:
@@ -271,10 +276,7 @@ class TrainingState:
 
     def memory(self) -> dict[str, dict[str, torch.Tensor]]:
         """Returns the parameters' local tensors without copying them, keyed as in a packed state."""
-        return {
-            name: {key: local(parameter).detach() for key, parameter in parameters.items()}
-            for name, parameters in self.parameters.items()
-        }
+        return {name: with_parts(parameters) for name, parameters in self.parameters.items()}
 
     def load(self, state: Mapping[str, Any], *, is_borrowed: bool = False) -> None:
         """Loads a packed state into the existing tensors. Parameters received directly into `memory` are not copied.
@@ -295,9 +297,10 @@ class TrainingState:
     def load_models(self, memory: Mapping[str, Any], buffers: Mapping[str, Any]) -> None:
         """Loads the parameters and buffers of all models. Both arguments are keyed by model name."""
         with torch.no_grad():
-            for name, key, parameter in self._all_parameters():
-                if memory[name][key].data_ptr() != local(parameter).data_ptr():
-                    local(parameter).copy_(memory[name][key])
+            for name, parameters in self.parameters.items():
+                saved = by_owner(memory[name]) if parameters else {}
+                for key, parameter in parameters.items():
+                    load_parts(parameter, saved[key])
         for name, _ in self.models():
             self.buffers.load(name, buffers[name])
 
@@ -315,37 +318,39 @@ class TrainingState:
         keeping = {name: optimizer for name, optimizer in self.optimizers() if name not in replacing}
         existing = OptimizerTensors(keeping, self.all_parameters())
 
-        def placed(name: str) -> Any:
-            devices = self._gpus_of(name, state[name], paths[name], gpus[name]) if name in gpus else {}
+        def placed(name: str, value: Any) -> Any:
+            devices = self._gpus_of(name, value, paths[name], gpus[name]) if name in gpus else {}
 
             def place(path: str, tensor: torch.Tensor) -> torch.Tensor:
                 device = devices.get(path, tensor.device)
                 filled = existing.fill(name, path, tensor, device)
                 return tensor.to(device, copy=is_borrowed) if filled is None else filled
 
-            return map_tensors(place, state[name])
+            return with_wrappers(map_tensors(place, value))
 
         # A training may continue in another precision, and then the optimizers follow the parameters.
         saved = (state.get(name, {}).get(key, parameter) for name, key, parameter in self._all_parameters())
         same_types = [tensor.dtype for tensor in saved] == [parameter.dtype for parameter in self.all_parameters()]
-        for name in self._stateful:
+        for name, thing in self._stateful.items():
             try:
-                self._load_object(name, {**state, name: placed(name)}, types=same_types, devices=name in gpus)
+                with keeping_pages(thing, state[name]) as rest:
+                    self._load_object(name, {**state, name: placed(name, rest)}, types=same_types, devices=name in gpus)
             except Exception as error:
                 error.add_note(name)
                 raise
         existing.put_back()
         # A metric or an extra state that the saved state lacks keeps its initial value.
         for name in self._in_modules.keys() & state.keys():
-            self._in_modules[name].load_state_dict(placed(name))
+            self._in_modules[name].load_state_dict(placed(name, state[name]))
 
     def on_devices(self, name: str, value: Any, state: Mapping[str, Any]) -> Any:
-        """Returns an object's saved state ``value``, with tensors that were on a GPU moved to the models' GPU."""
+        """Returns an object's saved state ``value`` with its wrappers. Tensors from a GPU go to the models' GPU."""
         device = self._gpu_for(name)
         if device is None:
-            return value
+            return with_wrappers(value)
         devices = self._gpus_of(name, value, metadata(state).get("on_a_GPU", {}).get(name, []), device)
-        return map_tensors(lambda path, tensor: tensor.to(devices[path]) if path in devices else tensor, value)
+        moved = map_tensors(lambda path, tensor: tensor.to(devices[path]) if path in devices else tensor, value)
+        return with_wrappers(moved)
 
     def _gpus_of(self, name: str, saved: Any, paths: list[str], usual: torch.device) -> dict[str, torch.device]:
         """The GPU for each of these tensors in an object's saved state. With a ``device_map``, a process has several.

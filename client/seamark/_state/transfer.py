@@ -96,7 +96,8 @@ class Receiver:
         own: dict[int, torch.Tensor] = {}
         for name, given in parameters.items():
             for key, tensor in given.items():
-                empty = self._state[name][key]
+                if (empty := self._state[name].get(key)) is None:  # an optional part of a wrapper
+                    continue
                 fits = (tensor.dtype, tensor.shape, tensor.device) == (empty.dtype, empty.shape, empty.device)
                 if fits and tensor.is_contiguous():
                     own[id(empty)] = self._state[name][key] = tensor

@@ -25,7 +25,7 @@ from seamark._state.training_state import TrainingState
 from seamark._state.variables import leave_out
 from seamark._torch.group import gather, world_size
 from seamark._torch.modules import all_buffers
-from seamark._torch.tensors import has_memory, is_sharded, local, version_of
+from seamark._torch.tensors import has_memory, is_sharded, parts_of, plain_parts, version_of
 from seamark._worker.errors.suspects import SUSPECTS
 
 LEAST_BYTES = 16 << 20
@@ -61,7 +61,7 @@ def _frozen_in(model: nn.Module) -> Iterator[torch.Tensor]:
 
 
 def _sample(tensor: torch.Tensor) -> tuple[int, int]:
-    return 0 if tensor.is_inference() else version_of(tensor), digest_of_batch(tensor)
+    return 0 if tensor.is_inference() else version_of(tensor), digest_of_batch(plain_parts(tensor))
 
 
 class UnchangedTensors:
@@ -69,13 +69,14 @@ class UnchangedTensors:
 
     def __init__(self, state: TrainingState, samples: Samples | None = None) -> None:
         self._state = state
+        tensors = self._tensors() if samples else {}
         self._checksums = {
-            place: content_of(local(tensor)).checksum
-            for place, tensor in (self._tensors().items() if samples else ())
+            place: content_of(part).checksum
+            for place, (tensor, part) in tensors.items()
             if samples and id(tensor) in samples and samples[id(tensor)] == _sample(tensor)
         }
-        tensors, sketcher = self._tensors() if self._checksums else {}, Sketcher()
-        self._sketches = {place: sketcher.sketch(local(tensors[place])) for place in self._checksums}
+        sketcher = Sketcher()
+        self._sketches = {place: sketcher.sketch(tensors[place][1]) for place in self._checksums}
 
     def has(self, entry: str, name: str) -> bool:
         """Returns whether a tensor had its initial value at the latest snapshot."""
@@ -104,8 +105,9 @@ class UnchangedTensors:
         for entry, checksums in own.get("unchanged", {}).items():
             whole[entry] = dict(saved.get(entry, {}))
             for name in (name for name in checksums if (entry, name) in tensors):
-                whole[entry][name] = tensor = local(tensors[entry, name]).detach()
-                is_other_shard = is_sharded(tensors[entry, name]) and own["generators"][1] != world_size()
+                owner, tensor = tensors[entry, name]
+                whole[entry][name] = tensor
+                is_other_shard = is_sharded(owner) and own["generators"][1] != world_size()
                 found = self._checksums.get((entry, name)) or content_of(tensor).checksum
                 if found == checksums[name] or is_other_shard:
                     continue
@@ -131,7 +133,13 @@ class UnchangedTensors:
         name_other_last_bits(near)
         return whole
 
-    def _tensors(self) -> dict[tuple[str, str], torch.Tensor]:
+    def _tensors(self) -> dict[tuple[str, str], tuple[torch.Tensor, torch.Tensor]]:
+        """Returns each plain tensor after its weight or buffer, by its place in a packed state."""
         buffers = {name + BUFFERS: dict(nn.Module.named_buffers(model)) for name, model in self._state.models()}
         tables = self._state.parameters | buffers
-        return {(entry, name): tensor for entry, table in tables.items() for name, tensor in table.items()}
+        return {
+            (entry, name + suffix): (tensor, part)
+            for entry, table in tables.items()
+            for name, tensor in table.items()
+            for suffix, part in parts_of(tensor).items()
+        }

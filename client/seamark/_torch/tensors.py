@@ -1,9 +1,9 @@
-"""The shards and versions of tensors, and tensors in nested containers."""
+"""The shards, versions and inner tensors of tensors, and tensors in nested containers."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from operator import attrgetter
 from typing import Any
 
@@ -18,6 +18,9 @@ shard_of: Callable[[Any], torch.Tensor] = attrgetter("_local_tensor")
 """This rank's part of a DTensor. ``to_local`` is slower, and autograd records it."""
 OPERATORS = torch._C._VariableFunctions
 """The namespace of torch's built-in functions on tensors, such as ``torch.cos``."""
+PART = ".."
+"""Precedes the name of an inner tensor in a key. No name of a parameter or a buffer contains it."""
+_PLAIN = (torch.Tensor, torch.nn.Parameter)
 
 
 def local(tensor: Any) -> torch.Tensor:
@@ -32,12 +35,75 @@ def locals_of(tensors: Iterable[Any]) -> list[torch.Tensor]:
     return [tensor if type(tensor) is torch.Tensor and not tensor.requires_grad else tensor.data for tensor in found]
 
 
+def unsharded(value: Any) -> Any:
+    """The shard of a DTensor, and any other value itself. Unlike `local`, this runs no operator of a subclass."""
+    return getattr(value, "_local_tensor", value)
+
+
+def is_wrapper(value: object) -> bool:
+    """Whether ``value``, or its shard, is of a subclass that implements the operators itself, as torchao's do."""
+    kind = type(getattr(value, "_local_tensor", value))
+    if kind in _PLAIN or not issubclass(kind, torch.Tensor):
+        return False
+    return kind.__torch_dispatch__ is not torch.Tensor.__torch_dispatch__
+
+
+def inner_names(tensor: Any) -> list[str]:
+    """The attributes of a wrapper that are its inner tensors. Empty if its class does not tell them."""
+    try:
+        names = tensor.__tensor_flatten__()[0] if tensor.layout is torch.strided else []
+    except (AttributeError, NotImplementedError):
+        return []
+    return [name for name in names if isinstance(getattr(tensor, name), torch.Tensor)]
+
+
+def parts_of(tensor: Any) -> dict[str, torch.Tensor]:
+    """The plain tensors that hold this rank's values of ``tensor``, such as codes and scales, without copying them.
+
+    Each key is a suffix for the tensor's name. It is empty for a plain tensor, and for a first inner tensor that has
+    the wrapper's shape and dtype. A wrapper without `inner_names` is its own only part.
+    """
+    own = getattr(tensor, "_local_tensor", tensor)
+    if type(own) in _PLAIN:
+        return {"": own.data}
+    (suffix, first), *others = _innermost(own).items()
+    is_alike = (first.shape, first.dtype) == (own.shape, own.dtype)
+    return {"" if is_alike else suffix: first, **dict(others)}
+
+
+def _innermost(tensor: Any) -> dict[str, torch.Tensor]:
+    own = unsharded(tensor)
+    if not is_wrapper(own):
+        return {"": own.data}
+    if hasattr(own, "trigger_wait"):  # the result of a collective that may still be running
+        own.trigger_wait()
+    inner = ((name, _innermost(getattr(own, name))) for name in inner_names(own))
+    return {PART + name + suffix: part for name, parts in inner for suffix, part in parts.items()} or {"": own}
+
+
 def plain_parts(tensor: Any) -> list[torch.Tensor]:
-    """Flattens a tensor subclass into its local plain tensors, such as a torchao weight's values and scales."""
-    if not hasattr(tensor, "__tensor_flatten__"):
-        return [tensor]
-    inner = (getattr(tensor, name) for name in tensor.__tensor_flatten__()[0])
-    return [part for found in inner if isinstance(found, torch.Tensor) for part in plain_parts(found)]
+    """The values of `parts_of`."""
+    return list(parts_of(tensor).values())
+
+
+def is_readable(tensor: torch.Tensor) -> bool:
+    """Whether ``tensor`` is a plain, dense tensor with memory, on which all operators work."""
+    return type(tensor) in _PLAIN and not (tensor.is_meta or tensor.is_nested) and has_memory(tensor)
+
+
+def readable_parts(tensor: Any) -> list[torch.Tensor]:
+    """The parts of a tensor for which `is_readable` holds."""
+    return list(filter(is_readable, parts_of(tensor).values()))
+
+
+def attributes_of_wrapper(tensor: torch.Tensor) -> dict[str, Any]:
+    """The attributes of a wrapper, without the marks that ``torch.compile`` leaves on its inputs."""
+    return {name: value for name, value in vars(tensor).items() if not name.startswith("_dynamo_")}
+
+
+def new_wrapper(kind: type, shape: Sequence[int], strides: Sequence[int], dtype: Any, device: Any) -> Any:
+    """Creates a wrapper without attributes. No code of its class runs."""
+    return torch.Tensor._make_wrapper_subclass(kind, shape, strides=strides, dtype=dtype, device=device)
 
 
 def is_sharded(value: object) -> bool:
@@ -53,6 +119,8 @@ def has_memory(tensor: Any) -> bool:
     if torch.nn.parameter.is_lazy(tensor):
         return False
     own = getattr(tensor, "_local_tensor", tensor)
+    if type(own) not in _PLAIN and (names := inner_names(own)):
+        return all(has_memory(getattr(own, name)) for name in names)
     try:
         own.data_ptr()
         return bool(own.untyped_storage().nbytes() or not own.numel())
@@ -73,9 +141,15 @@ def from_sparse_parts(parts: Any, like: torch.Tensor) -> torch.Tensor:
         return torch.sparse_coo_tensor(indices, values, like.shape, is_coalesced=parts[2])
 
 
+def address_of(tensor: Any) -> int:
+    """Where the memory of a tensor begins: that of its shard, and for a wrapper that of its first part."""
+    own = getattr(tensor, "_local_tensor", tensor)
+    return int((own if type(own) in _PLAIN else plain_parts(own)[0]).data_ptr())
+
+
 def addresses_of(tensors: list[Any]) -> list[int]:
-    """Where the memory of each tensor, or of its shard, begins."""
-    return [getattr(tensor, "_local_tensor", tensor).data_ptr() for tensor in tensors]
+    """Applies `address_of` to many tensors."""
+    return list(map(address_of, tensors))
 
 
 def offset_of(tensor: Any) -> list[int]:

@@ -10,7 +10,7 @@ import torch
 import xxhash
 from torch import nn
 
-from seamark._torch.tensors import is_sharded, shard_of
+from seamark._torch.tensors import is_sharded, is_wrapper, parts_of, shard_of
 from seamark._verifying.records import Kind, ValueDigest, Values
 
 PARTS = 16
@@ -34,6 +34,10 @@ def leaves_of(name: str, state: Any) -> Iterator[tuple[str, Any]]:
     elif isinstance(state, np.ndarray | np.generic):
         if state.dtype.kind in "biufc":
             yield name, torch.from_numpy(np.array(state))
+    elif is_wrapper(state):
+        entries = [
+            (suffix.lstrip(".") or "values", part) for suffix, part in parts_of(state).items() if not is_wrapper(part)
+        ]
     elif isinstance(state, torch.Tensor | int | float | str):
         yield name, state
     for key, entry in entries:

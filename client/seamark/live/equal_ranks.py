@@ -19,7 +19,7 @@ from seamark._state.training_state import TrainingState
 from seamark._state.transfer import Receiver, send_state
 from seamark._torch.ddp import wrappers_of
 from seamark._torch.group import gather
-from seamark._torch.tensors import is_sharded, local, tree_leaves
+from seamark._torch.tensors import is_sharded, local, plain_parts, tree_leaves
 from seamark._worker.connection.notices import tell_user
 
 TOLERANCE = 1e-4
@@ -171,7 +171,7 @@ def _sums(parameters: Mapping[str, nn.Parameter]) -> torch.Tensor:
     """For each parameter, the sum and the norm of its values."""
     rows = [torch.empty(0, 2, device="cpu")]
     for parameter in parameters.values():
-        values = local(parameter)
+        values = plain_parts(parameter)[0]
         values = (torch.view_as_real(values) if values.is_complex() else values).float()
         rows.append(torch.stack([values.sum(), values.norm()]).cpu()[None])
     return torch.cat(rows)

@@ -33,12 +33,13 @@ from torch.utils.data import DataLoader
 from seamark._base.user_code import is_users_function
 from seamark._state.state_dicts import unprepared
 from seamark._state.stateful import as_value
+from seamark._state.subclasses import load_parts
 from seamark._state.variables import first_use, functions, kinds, leave_out
 from seamark._state.variables.baseline import LONG, Path
 from seamark._state.variables.growth import GROWTH, is_never_shortened
 from seamark._torch.hooks import never_compiled
 from seamark._torch.modules import all_buffers
-from seamark._torch.tensors import local
+from seamark._torch.tensors import is_wrapper, local, parts_of
 from seamark._worker.errors.suspects import SUSPECTS
 
 MOST_VALUES = 10_000
@@ -431,6 +432,11 @@ def decoded(saved: Any, present: Any = None) -> Any:
         dtype, shape, is_scalar = detail
         array = np.frombuffer(content, dtype).reshape(shape).copy()
         return array[()] if is_scalar else array
+    if kind == "tensor" and is_wrapper(content):
+        if not is_wrapper(present) or local(present).shape != content.shape:
+            return content
+        load_parts(present, parts_of(content))
+        return present
     if kind == "tensor":
         own = local(present) if isinstance(present, torch.Tensor) else None
         if own is None or (own.shape, own.dtype) != (content.shape, content.dtype) or 0 in own.stride():

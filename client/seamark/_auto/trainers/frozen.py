@@ -14,7 +14,7 @@ import torch
 
 from seamark._base.aborts import RunRefused
 from seamark._state.checksums import checksum
-from seamark._state.encoding import bytes_of
+from seamark._state.encoding import CARRIERS, bytes_of, is_dense
 from seamark._state.last_bits import Sketcher, name_other_last_bits
 from seamark._torch.group import on_all_ranks, world_size
 from seamark._torch.tensors import addresses_of, is_sharded, local, plain_parts, version_of
@@ -43,7 +43,8 @@ class FrozenWeights:
             for weight in self._weights
         }
         self._addresses: list[int] = []
-        self._views: list[torch.Tensor] = []
+        self._views: list[torch.Tensor | None] = []
+        """The sample of each dense part. That of any other is a copy, and so is read each time."""
 
     def packed(self) -> tuple[int, int, torch.Tensor] | None:
         """Returns the world size, the weights' checksum and a byte sample of each weight, or None without weights."""
@@ -101,18 +102,30 @@ class FrozenWeights:
         parts = [part for weight in self._weights for part in plain_parts(weight)]
         addresses = addresses_of(parts)
         if addresses != self._addresses:
-            whole = (bytes_of(local(part)) for part in parts)
-            self._addresses, self._views = addresses, [data[len(data) // 2 :][:SAMPLE_BYTES] for data in whole]
-        device = self._views[0].device
-        return torch.cat([view if view.device == device else view.to(device) for view in self._views])
+            self._addresses = addresses
+            self._views = [_middle_of(part) if is_dense(part) else None for part in parts]
+        samples = [_middle_of(part) if view is None else view for part, view in zip(parts, self._views, strict=True)]
+        device = samples[0].device
+        return torch.cat([sample if sample.device == device else sample.to(device) for sample in samples])
+
+
+def _middle_of(tensor: torch.Tensor) -> torch.Tensor:
+    """Returns the sample of a tensor's bytes, in the order of its indices, without a copy of the whole tensor."""
+    start = tensor.nbytes // 2
+    if not is_dense(tensor):
+        first, start = divmod(start, tensor.itemsize)
+        end = min(first + SAMPLE_BYTES // tensor.itemsize + 1, tensor.numel())
+        bits = tensor.resolve_conj().resolve_neg().view(CARRIERS[tensor.itemsize])
+        tensor = bits.take(torch.arange(first, end, device=tensor.device))
+    return bytes_of(tensor)[start:][:SAMPLE_BYTES]
 
 
 def _checksum_of(weight: torch.Tensor) -> int:
-    return sum(checksum(local(part)) for part in plain_parts(weight))
+    return sum(checksum(part) for part in plain_parts(weight))
 
 
 def _sample_bytes(weight: torch.Tensor) -> int:
-    sizes = (local(part).numel() * part.itemsize for part in plain_parts(weight))
+    sizes = (part.nbytes for part in plain_parts(weight))
     return sum(min(size - size // 2, SAMPLE_BYTES) for size in sizes)
 
 

@@ -35,13 +35,14 @@ from seamark._engine.bad_steps.verdicts import (
 )
 from seamark._engine.pacing import NEVER
 from seamark._state.checksums import content_of
-from seamark._state.finite import FLOATS, Scan, has_floats
+from seamark._state.finite import FLOATS, Scan
 from seamark._state.schema import Shard
+from seamark._state.subclasses import with_parts
 from seamark._state.trained import Trained, trained_tensors
 from seamark._state.training_state import TrainingState
 from seamark._storage.memory.retention import Vote
 from seamark._torch.group import barrier, gather, own_rank
-from seamark._torch.tensors import is_sharded, local
+from seamark._torch.tensors import is_readable, is_sharded, plain_parts
 from seamark._worker.connection.notices import blame_host, tell_user
 from seamark._worker.host.host_memory import HostMemory
 
@@ -213,7 +214,7 @@ class StepGuard:
             step,
             trained or trained_tensors(self._state),
             gradients,
-            [local(parameter) for parameter in waiting if has_floats(parameter)],
+            [part for gradient in waiting for part in plain_parts(gradient)],
             copied,
         )
 
@@ -223,7 +224,7 @@ class StepGuard:
         While the gradient is not watched, its parameter is scanned instead.
         """
         if not self._unwatch and (weight := self._watched()) is not None:
-            return Scan({0: weight.detach()})
+            return Scan(dict(enumerate(plain_parts(weight))))
         return Scan({0: self._gradients[-1]} if self._gradients and not self._is_scaled() else {})
 
     def _is_scaled(self) -> bool:
@@ -248,9 +249,8 @@ class StepGuard:
     def _begin(self, step: int) -> None:
         self._good = step
         weights, kept = trained_tensors(self._state)
-        frozen = {
-            name: local(parameter) for name, parameter in self._state.named_parameters().items() if name not in weights
-        }
+        parts = with_parts(self._state.named_parameters())
+        frozen = {name: part for name, part in parts.items() if name not in weights}
         self._seen = {*weights, *frozen, *kept}
         # After a fault, live state may be that of a bad step which no rank has checked yet.
         if header := self._memory and self._memory.area(self._exempt_name).read_header():
@@ -296,7 +296,7 @@ class StepGuard:
 
         def note(parameter: torch.Tensor) -> None:
             gradient = parameter.grad
-            if gradient is not None and gradient.dtype in REAL_FLOATS and gradient.layout is torch.strided:
+            if gradient is not None and gradient.dtype in REAL_FLOATS and is_readable(gradient):
                 newest[:] = [gradient.detach().sum(dtype=torch.float32)]
 
         self._unwatch = unwatch = weakref.finalize(self, weight.register_post_accumulate_grad_hook(note).remove)

@@ -11,7 +11,7 @@ from typing import Any
 
 import torch
 
-from seamark._torch.tensors import has_memory, local, plain_parts, tensors_in
+from seamark._torch.tensors import readable_parts, tensors_in
 
 MOST_WEIGHTS = 64
 """The number of evenly spaced weights that stand for all weights of an optimizer."""
@@ -68,14 +68,9 @@ class Sample:
 
 
 def _readable_parts(tensor: Any) -> list[torch.Tensor]:
-    if type(tensor) in (torch.Tensor, torch.nn.Parameter):
-        parts = [tensor.data]
-    elif isinstance(tensor, torch.Tensor) and not torch.nn.parameter.is_lazy(tensor):
-        parts = plain_parts(local(tensor))
-    else:
+    if not isinstance(tensor, torch.Tensor) or torch.nn.parameter.is_lazy(tensor):
         return []
-    plain = [part for part in parts if type(part) is torch.Tensor and (part.is_cpu or part.is_cuda)]
-    return [part for part in plain if has_memory(part) and part.numel()]
+    return [part for part in readable_parts(tensor) if (part.is_cpu or part.is_cuda) and part.numel()]
 
 
 def chosen_weights(optimizer: Any) -> list[torch.Tensor]:

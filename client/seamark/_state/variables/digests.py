@@ -15,7 +15,7 @@ from seamark._state.checksums import content_of, hash_bytes
 from seamark._state.random_numbers import is_generator, state_of
 from seamark._state.variables import kinds
 from seamark._state.variables.kinds import Kind
-from seamark._torch.tensors import has_memory, local, version_of
+from seamark._torch.tensors import has_memory, readable_parts, version_of
 
 PIECE_BYTES = 16 << 20
 
@@ -92,6 +92,6 @@ class ObjectHasher(pickle.Pickler):
         if not isinstance(thing, torch.Tensor):
             return state_of(thing) if is_generator(type(thing)) else hash_bytes(thing)
         if thing.is_cpu and has_memory(thing):
-            return digest_of_tensor(local(thing))
+            return list(map(digest_of_tensor, readable_parts(thing)))
         # Each read from a GPU would wait for it.
         return id(thing), 0 if thing.is_inference() else version_of(thing)

@@ -40,7 +40,7 @@ from seamark._base.user_code import has_hooks, is_users_class, is_users_file, is
 from seamark._state.megatron import DATA_PARALLEL
 from seamark._state.random_numbers import is_generator
 from seamark._torch import gpu
-from seamark._torch.tensors import version_of
+from seamark._torch.tensors import is_wrapper, unsharded, version_of
 
 SCALARS = frozenset({type(None), bool, int, float, str, bytes})
 
@@ -151,6 +151,8 @@ def kind_of(thing: Any) -> Kind:
         return found
     if issubclass(kind, torch.Tensor):
         is_plain = kind in (torch.Tensor, nn.Parameter) or kind.__name__ == "DTensor"
+        if is_wrapper(thing):
+            is_plain = hasattr(unsharded(thing), "__tensor_flatten__")
         is_dense = thing.layout is torch.strided and not (thing.is_meta or thing.is_nested or thing.is_quantized)
         return Kind.DATA if is_plain and is_dense else Kind.CLOSED
     if issubclass(kind, np.memmap) and thing.filename is not None:

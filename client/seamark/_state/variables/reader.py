@@ -27,7 +27,9 @@ from numpy.lib.format import descr_to_dtype
 from torch import nn
 
 from seamark._state.in_place import can_take
+from seamark._state.skeletons import read_skeleton
 from seamark._state.state_dicts import from_builtin
+from seamark._state.subclasses import load_parts, with_wrappers
 from seamark._state.variables import arrays, first_use, functions, input_files, kinds, tables
 from seamark._state.variables.baseline import MISSING, Baseline, Contents, Path, shown
 from seamark._state.variables.classes import AllowedClasses
@@ -40,7 +42,7 @@ from seamark._state.variables.writer import FACTORIES
 from seamark._torch.data_loader import PRIVATE_ITERATOR
 from seamark._torch.hooks import enable_step_hooks, mark_as_scheduled
 from seamark._torch.modules import STRUCTURE
-from seamark._torch.tensors import has_memory
+from seamark._torch.tensors import has_memory, is_sharded, parts_of, unsharded
 
 
 class VariableReader:
@@ -307,7 +309,7 @@ class VariableReader:
         for value, member in zip(saved, members, strict=True):
             if type(value) is tuple and value[0] == "new":
                 node = self._saved["nodes"][value[1]]
-                is_data = node[0] in ("tensor", "array", "objects")
+                is_data = node[0] in ("tensor", "wrapper", "array", "objects")
                 if (self._data(node, member, in_place=True) if is_data else self._value(value, member)) is not member:
                     raise Missing(Loss.DATA)
 
@@ -521,6 +523,8 @@ class VariableReader:
             return self._old(*details).detach()
         if word == "tensor":
             return self._tensor(present, *details, in_place=in_place)
+        if word == "wrapper":
+            return self._wrapper(present, *details, in_place=in_place)
         if word == "generator":
             return arrays.restored_generator(present, *details)
         if word == "objects":
@@ -528,6 +532,20 @@ class VariableReader:
         number, kind, dtype, shape = details
         values = self._saved["tensors"][number].cpu().numpy().view(descr_to_dtype(dtype)).reshape(shape)
         return arrays.restored_array(present, values, kind, in_place=in_place)
+
+    def _wrapper(self, present: Any, skeleton: bytes, values: list[Any], sharded_as: Any, *, in_place: bool) -> Any:
+        parts = map(self.data, values)
+        try:
+            made = with_wrappers(read_skeleton(skeleton, lambda _: next(parts)))
+        except TypeError:
+            raise Missing(Loss.OPAQUE) from None
+        if in_place and type(unsharded(present)) is type(made) and unsharded(present).shape == made.shape:
+            load_parts(present, parts_of(made))
+            return present
+        if sharded_as is None:
+            return made
+        like = self._old(sharded_as) if sharded_as else _kept(present)
+        return from_builtin(made, like) if is_sharded(like) and unsharded(like).shape == made.shape else _kept(MISSING)
 
     def _array_of_objects(self, present: Any, shape: tuple[int, ...], column: Any) -> Any:
         is_there = isinstance(present, np.ndarray) and (present.shape, present.dtype.kind) == (tuple(shape), "O")

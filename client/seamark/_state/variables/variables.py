@@ -32,7 +32,7 @@ from seamark._state.variables.reader import VariableReader
 from seamark._state.variables.watches import DataWatch
 from seamark._state.variables.writer import SMALL, WHOLE, Budget, Others, VariableWriter
 from seamark._torch.data_loader import watcher_of
-from seamark._torch.tensors import has_memory, is_sharded, local
+from seamark._torch.tensors import address_of, has_memory, is_sharded, is_wrapper, plain_parts, unsharded
 from seamark._worker.connection.notices import some
 from seamark._worker.errors.suspects import SUSPECTS
 
@@ -218,10 +218,11 @@ class Variables:
             if self.iterators and self.iterators.is_made_again(baseline.nodes[number].get()):
                 baseline.forget(number)
 
-        addresses = _once(lambda: {(local(each).data_ptr(), each.numel()) for each in kept()})
+        addresses = _once(lambda: {(address_of(each), each.numel()) for each in kept()})
 
         def is_kept(tensor: torch.Tensor) -> bool:
-            return bool(tensor.numel()) and (local(tensor).data_ptr(), tensor.numel()) in addresses()
+            own = plain_parts(tensor)[0] if is_wrapper(tensor) else tensor
+            return bool(own.numel()) and (address_of(own), own.numel()) in addresses()
 
         taken = _once(lambda: {address for address, _ in addresses()} | self._by_address.keys())
         shared = _once(lambda: {id(part) for _, part in self._parts_of_optimizers()})
@@ -283,20 +284,20 @@ class Variables:
                     yield from (((name, index, key), value) for key, value in entry.items())
 
     def _find_addresses(self) -> None:
-        self._by_address = {local(weight).data_ptr(): weight for weight in self._weights if has_memory(weight)}
+        self._by_address = {address_of(weight): weight for weight in self._weights if has_memory(weight)}
 
     def _weight_at(self, tensor: Any) -> torch.Tensor | None:
         if not isinstance(tensor, torch.Tensor) or not has_memory(tensor) or not tensor.numel():
             return None
-        own = local(tensor)
-        weight = self._by_address.get(own.data_ptr())
-        if weight is None or is_sharded(weight) != is_sharded(tensor):
+        own = unsharded(tensor)
+        weight = self._by_address.get(address_of(own))
+        if weight is None or (is_sharded(weight), is_wrapper(weight)) != (is_sharded(tensor), is_wrapper(tensor)):
             return None
         # The script may have moved the model since, and then the address is that of something else.
-        found = local(weight)
+        found = unsharded(weight)
         return (
             weight
-            if (found.data_ptr(), found.shape, found.stride()) == (own.data_ptr(), own.shape, own.stride())
+            if (address_of(found), found.shape, found.stride()) == (address_of(own), own.shape, own.stride())
             else None
         )
 
@@ -307,7 +308,7 @@ class Variables:
         is_plain = type(tensor) is torch.Tensor and has_memory(tensor) and tensor.is_contiguous()
         if not is_plain or not (after := bisect.bisect(addresses, tensor.data_ptr())):
             return False
-        weight = local(self._by_address[addresses[after - 1]])
+        weight = plain_parts(self._by_address[addresses[after - 1]])[0]
         is_inside = tensor.data_ptr() + tensor.nbytes <= weight.data_ptr() + weight.nbytes
         return bool(is_inside and weight.is_contiguous() and weight.device == tensor.device)
 

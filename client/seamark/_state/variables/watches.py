@@ -22,7 +22,7 @@ from seamark._state.random_numbers import is_generator, state_of
 from seamark._state.variables import kinds
 from seamark._state.variables.digests import ObjectHasher, digest_of_array, digest_of_tensor, is_in_file
 from seamark._state.variables.kinds import ITEMS, SCALARS, members
-from seamark._torch.tensors import has_memory, local, version_of
+from seamark._torch.tensors import has_memory, is_wrapper, local, readable_parts, unsharded, version_of
 
 SMALL_BYTES, MOST_SMALL = 64 << 10, 64
 """The maximum size and count of CPU tensors and arrays that use their full digest as their signature."""
@@ -67,6 +67,8 @@ class DataWatch:
         if thing is None or (isinstance(thing, torch.Tensor) and not has_memory(thing)):
             return None
         if isinstance(thing, torch.Tensor):
+            if is_wrapper(thing):
+                return tuple(map(content_of, readable_parts(thing)))
             own = local(thing)
             if own.is_cuda or own.nbytes <= LARGE_BYTES:
                 return content_of(own)
@@ -88,7 +90,7 @@ class DataWatch:
 def is_small(thing: Any) -> bool:
     """Whether ``thing`` is a CPU tensor or array small enough to use its full digest as its signature."""
     if isinstance(thing, torch.Tensor):
-        return bool(thing.is_cpu and local(thing).nbytes <= SMALL_BYTES)
+        return bool(thing.is_cpu and unsharded(thing).nbytes <= SMALL_BYTES)
     return isinstance(thing, np.ndarray) and thing.nbytes <= SMALL_BYTES and not thing.dtype.hasobject
 
 

@@ -12,9 +12,9 @@ left     size, perhaps True            stays as the new process has it. With Non
 =======  ============================  ======================================================================
 
 A *node* is a tuple that begins with "tensor", "alias", "array", "generator", "iterator", "file", "memmap",
-"no_grad", "subclass", "table", "objects" or "object"; the methods of `VariableWriter` and ``input_files`` show the
-rest. ``packing`` has further nodes: in the place of the keys or values of a long container stands a list of one column.
-The result has these keys:
+"no_grad", "subclass", "wrapper", "table", "objects" or "object"; the methods of `VariableWriter` and ``input_files``
+show the rest. ``packing`` has further nodes: in the place of the keys or values of a long container stands a list of
+one column. The result has these keys:
 
 =======  =====================================================================================================
 changes  for each part of an old object or each scope: its path, the part, the keys, their values, and the
@@ -50,7 +50,9 @@ from torch.utils.hooks import RemovableHandle
 
 from seamark._base.free_memory import free_bytes, total_bytes
 from seamark._base.user_code import is_users_class, is_users_function
+from seamark._state.encoding import pack
 from seamark._state.random_numbers import is_generator, state_of
+from seamark._state.subclasses import packed_wrapper
 from seamark._state.variables import functions, input_files, kinds, tables
 from seamark._state.variables.baseline import LONG, Baseline, Contents, Node, Path
 from seamark._state.variables.equal_functions import are_equal, handles_in, has_its_first_hooks
@@ -61,7 +63,7 @@ from seamark._state.variables.packing import Packer
 from seamark._state.variables.watches import LongWatch, OpaqueWatch, Watch
 from seamark._torch import data_loader, gpu
 from seamark._torch.modules import INTERNALS, has_reducer
-from seamark._torch.tensors import has_memory, is_sharded, local
+from seamark._torch.tensors import address_of, has_memory, is_sharded, is_wrapper, local, unsharded
 
 NOT_NEEDED = ("left", None)
 FACTORIES = {kind.__name__: kind for kind in (list, set, dict, int, float, str)}
@@ -483,19 +485,35 @@ class VariableWriter:
     def _node_of_tensor(self, tensor: torch.Tensor) -> tuple[Any, ...]:
         if not has_memory(tensor) or self._others.is_kept(tensor):
             return NOT_NEEDED
-        own, like = local(tensor), self._others.parameter_like(tensor)
+        own = unsharded(tensor) if is_wrapper(tensor) else local(tensor)
+        like = self._others.parameter_like(tensor)
         old = None if like is None or like is tensor else self._baseline.node_of(like)
-        if old and own.numel() and local(like).data_ptr() == own.data_ptr() and not tensor.requires_grad:
+        if old and own.numel() and address_of(like) == address_of(own) and not tensor.requires_grad:
             # A state_dict() has such tensors.
             return "alias", old.path
         if not self._takes_tensors:
             raise _TooLarge
+        sharded_as = (old.path if old else ()) if is_sharded(tensor) else None
+        if is_wrapper(own):
+            return self._node_of_wrapper(own, sharded_as)
         is_trained = tensor.requires_grad and tensor.is_leaf
         gradient = self.value(tensor.grad) if is_trained else None
         strides = None if own.is_contiguous() else own.stride()
         kind = "parameter" if isinstance(tensor, nn.Parameter) else "tensor"
-        sharded_as = (old.path if old else ()) if is_sharded(tensor) else None
         return "tensor", self._number_of(own), kind, gpu.place_of(own.device), is_trained, gradient, strides, sharded_as
+
+    def _node_of_wrapper(self, wrapper: torch.Tensor, sharded_as: Path | None) -> tuple[Any, ...]:
+        try:
+            skeleton, parts = pack(packed_wrapper(wrapper))
+        except TypeError:
+            return self._left(wrapper)
+        values = []
+        for part in parts:
+            place = gpu.place_of(part.device)
+            strides = None if part.is_contiguous() else part.stride()
+            node = "tensor", self._number_of(part), "tensor", place, False, None, strides, None
+            values.append(self._add_node(part, node))
+        return "wrapper", skeleton, values, sharded_as
 
     def _number_of(self, tensor: torch.Tensor, *, is_counted: bool = True) -> int:
         self.use(0, tensor.nbytes if is_counted else 0)
