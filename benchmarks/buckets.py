@@ -51,6 +51,7 @@ def one_turn(system: str, url: str, megabytes: int, home: Path) -> Figures:
     from seamark._storage.catalog import steps_in
     from seamark._storage.disk.object_directory import open_directory
     from seamark._storage.export import SavedModel, export
+    from seamark._storage.export_plan import plan_export
     from seamark._storage.step_contents import StepContents
 
     warnings.simplefilter("ignore")
@@ -74,7 +75,9 @@ def one_turn(system: str, url: str, megabytes: int, home: Path) -> Figures:
         raise click.ClickException(f"{system} has loaded other values")
     if system != "DCP":
         with measuring("export", figures), tempfile.TemporaryDirectory(dir=home) as output:
-            export(SavedModel(StepContents(next(steps_in(url))), "model"), Path(output), SHARD_MEGABYTES * 10**6, bool)
+            model = SavedModel(StepContents(next(steps_in(url))), "model")
+            shard_bytes = SHARD_MEGABYTES * 10**6
+            export(model, plan_export(model.outline, Path(output), shard_bytes), shard_bytes, bool)
     directory.store.delete_folder()
     return figures
 

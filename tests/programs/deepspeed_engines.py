@@ -6,6 +6,8 @@ deepspeed_engines.py [offload]: offloading needs a compiler for DeepSpeedCPUAdam
 import copy
 import os
 import sys
+import types
+from contextlib import nullcontext
 
 import deepspeed
 import torch
@@ -18,6 +20,7 @@ from seamark._auto.deepspeed import engine as deepspeed_engine
 from seamark._state.state_dicts import copied
 from seamark._state.tracked_state import TrackedState
 from seamark._state.trained import stable_entries
+from seamark._storage.export import SavedModel
 from seamark.inprocess.exceptions import RestartAbort
 
 ON_GPU = torch.cuda.is_available()
@@ -94,7 +97,20 @@ def compare(*configuration):
     assert (0 < engine.skipped_steps < STEPS - 2) == engine.fp16_enabled(), engine.skipped_steps
     assert "optimizer" in stable_entries(objects.state)
     assert not any(deepspeed_engine.untested(engine).values())
+    check_export(engine, copied(objects.packed()))
     return saved
+
+
+def check_export(engine, state):
+    """The ranks' partitions give the weights that DeepSpeed gathers, except for the frozen one."""
+    states = [None] * dist.get_world_size()
+    dist.all_gather_object(states, state)
+    saved = SavedModel(types.SimpleNamespace(states=states, reading=nullcontext), "model")
+    assert saved.outline.left_out == 1
+    with deepspeed.zero.GatheredParameters(list(engine.module.parameters())):
+        for name, weight in list(engine.module.named_parameters())[1:]:
+            exported = saved.joined(name, lambda found: torch.empty(found.shape, dtype=found.pieces[0][1].dtype))
+            assert torch.equal(exported, weight.cpu()), name
 
 
 def refusal(action):

@@ -49,6 +49,23 @@ class Content(msgspec.Struct, frozen=True, array_like=True, gc=False):
     from_gpu: bool = False
 
 
+class FlatPiece(NamedTuple):
+    """The part of a weight that a rank's optimizer keeps in a flat partition, as DeepSpeed's ZeRO does.
+
+    Attributes:
+        shape: that of the whole weight.
+        partition: an index in the optimizer's entry "weights".
+        start, length: the elements of that partition.
+        offset: where they begin in the flattened weight.
+    """
+
+    shape: list[int]
+    partition: int
+    start: int
+    length: int
+    offset: int
+
+
 class Position(NamedTuple):
     """Where the next batch of a loader begins. It is saved as a tuple.
 
@@ -121,6 +138,8 @@ class Metadata(TypedDict, total=False):
     # --- of seamark.track and --auto-resume ---
     objects: str
     """JSON with the class of each object, the whole shape of each parameter, and what an export needs of each model."""
+    pretrained: str
+    """JSON with the configurations and adapters of the models of transformers and PEFT (``pretrained.py``)."""
     gradients: dict[str, Any]
     """Accumulated gradients that the next step adds to, by parameter name. A sparse gradient is a tuple."""
     buckets: list[list[list[int]]]

@@ -32,6 +32,7 @@ from seamark._state.loaders.orders import note_first_orders
 from seamark._state.loaders.process_loaders import expect_workers, running_workers, watch_loaders, workers_in_brief
 from seamark._state.logger_flush import LoggerFlush
 from seamark._state.loop_state import LoopState
+from seamark._state.pretrained import PretrainedModels
 from seamark._state.random_numbers import get_random_numbers, put_back_random_numbers
 from seamark._state.restore_check import is_restored
 from seamark._state.schema import BUFFERS, PackedState, entries, metadata
@@ -111,9 +112,10 @@ class TrackedState(LoopState):
         self._described: dict[str, dict[str, Any]] = {
             "objects": {name: _kind_of(thing) for name, thing in objects.items()},
             "parameters": {name: list(parameter.shape) for name, parameter in self.state.named_parameters().items()},
-            "models": {name: _for_export(model, left_out) for name, model in self.state.models()},
+            "models": {name: _for_export(model, objects, left_out) for name, model in self.state.models()},
         }
         self._as_json = json.dumps(self._described)
+        self._pretrained = PretrainedModels(dict(self.state.models()))
 
     def begin_loop(self) -> None:
         """Picks up new DDP wrappers and checks for parameters replaced since ``track`` or the previous loop."""
@@ -190,7 +192,8 @@ class TrackedState(LoopState):
 
     def packed(self) -> PackedState:
         self.state.settings.keep()
-        return self.state.packed(is_committed=False) | entries(
+        packed = self.state.packed(is_committed=False) | self._pretrained.packed()
+        return packed | entries(
             gradients=self.gradients.packed(),
             buckets=self._ddp.buckets(),
             gathering_hooks=self.state.megatron.packed(),
@@ -386,13 +389,14 @@ def does_not_fit(where: str, difference: str) -> RestartAbort:
     )
 
 
-def _for_export(model: nn.Module, left_out: Collection[int]) -> dict[str, Any]:
+def _for_export(model: nn.Module, objects: Mapping[str, Any], left_out: Collection[int]) -> dict[str, Any]:
     """How the model's ``state_dict`` differs from its saved parameters and buffers."""
     tensors = [*model.named_parameters(remove_duplicate=False), *nn.Module.named_buffers(model, remove_duplicate=False)]
     first, layers = (
         {id(tensor): name for name, tensor in reversed(tensors)},
         list(model.named_modules(remove_duplicate=False)),
     )
+    optimizers = {name: thing for name, thing in objects.items() if isinstance(thing, torch.optim.Optimizer)}
     return {
         "tied": {name: first[id(tensor)] for name, tensor in tensors if first[id(tensor)] != name},
         "temporary": sorted(
@@ -401,6 +405,7 @@ def _for_export(model: nn.Module, left_out: Collection[int]) -> dict[str, Any]:
         "wrappers": [path for path, layer in layers if isinstance(layer, DistributedDataParallel | nn.DataParallel)],
         "quantized": {name: tensor.requires_grad for name, tensor in tensors if list(parts_of(tensor)) != [""]},
         "left out": sum(key in left_out for key in first),
+        "partitions": [name for name, thing in optimizers.items() if vars(thing).get("partitioned_model") is model],
         "sharded buffers": any(map(is_sharded, all_buffers(model))),
         "flattened": not FlatParameters([model]).have_original_shapes,
     }

@@ -1,4 +1,4 @@
-"""Merges the shards of a saved model and exports the full weights under their ``state_dict`` keys."""
+"""Merges the shards of a saved model and exports the full weights to the files of an `ExportPlan`."""
 
 from __future__ import annotations
 
@@ -12,21 +12,22 @@ from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
+import msgspec
 import torch
 
 from seamark._base.files import fsync, move
 from seamark._checkpoint_files.marks import CheckpointError
 from seamark._state.checksums import content_of
+from seamark._state.pretrained import Pretrained
 from seamark._state.resharding import copy_overlap
-from seamark._state.schema import BUFFERS, OFFSETS, metadata
+from seamark._state.schema import BUFFERS, OFFSETS, FlatPiece, metadata
+from seamark._storage.export_plan import SAFETENSORS, STATE_DICTS, ExportPlan, ModelOutline
 from seamark._storage.step_contents import StepContents
 from seamark._torch.modules import public_name
 
-STATE_DICTS, SAFETENSORS = (".pt", ".pth", ".bin"), ".safetensors"
-
 
 class ShardedWeight(NamedTuple):
-    """A tensor's full shape, and its saved shards with their offsets."""
+    """A tensor's full shape, and its saved shards with their offsets. A flat shard has one in the flattened tensor."""
 
     shape: list[int]
     pieces: list[tuple[tuple[int, ...], torch.Tensor]]
@@ -58,16 +59,24 @@ class SavedModel:
     def __init__(self, contents: StepContents, name: str) -> None:
         self._contents, self.tied, self.warnings = contents, dict[str, str](), set[str]()
         self.weights: dict[str, ShardedWeight] = {}
+        self._left_out = 0
+        self._unverified: list[torch.Tensor] = []
+        """The flat partitions. Their checksums cover no single piece."""
+        self._pretrained: Pretrained | None = None
         for state in contents.states:
             if name + BUFFERS in state:
                 self._add(state, name)
         self.tied = {
             alias: key for alias, key in self.tied.items() if key in self.weights and alias not in self.weights
         }
-        if not any(state.get(name) for state in contents.states):
-            raise CheckpointError(
-                f"the state has no parameters of {name}: all are frozen, or DeepSpeed has them in its own format"
-            )
+        if not self._unverified and not any(state.get(name) for state in contents.states):
+            raise CheckpointError(f"the state has no parameters of {name}: all are frozen")
+
+    @property
+    def outline(self) -> ModelOutline:
+        """What decides the files of an export."""
+        sizes = {name: weight.size for name, weight in self.weights.items()}
+        return ModelOutline(sizes, self.tied, self._left_out, self._pretrained)
 
     def _add(self, state: Mapping[str, Any], name: str) -> None:
         own = metadata(state)
@@ -79,7 +88,8 @@ class SavedModel:
             )
         if facts.get("flattened"):
             raise CheckpointError(f"FSDP1 has flattened the parameters of {name}. Resume the script, and save there")
-        if facts.get("left out") and "_Partitions" in described.get("objects", {}).values():
+        is_placed = any(each.get("partitions") for each in described.get("models", {}).values())
+        if facts.get("left out") and "_Partitions" in described.get("objects", {}).values() and not is_placed:
             raise CheckpointError(f"DeepSpeed has the trained parameters of {name} in its own format")
         self._warn(state, name, facts)
 
@@ -92,21 +102,29 @@ class SavedModel:
             ends = (start + length for start, length in zip(offset, piece.shape, strict=True))
             weight.shape[:] = shapes.get(f"{name}.{key}") or list(map(max, weight.shape, ends))
             weight.pieces.append((offset, piece))
+        flat = sum(self._add_partitions(state[optimizer], public) for optimizer in facts.get("partitions", ()))
         # Ranks may have other statistics. As in DDP, those of the first one count.
         for key, buffer in state[name + BUFFERS].items():
             if key not in facts.get("temporary", ()):
                 self.weights.setdefault(public(key), ShardedWeight([*buffer.shape], [((0,) * buffer.dim(), buffer)]))
         self.tied |= {public(alias): public(key) for alias, key in facts.get("tied", {}).items()}
+        unchanged = sum(len(own.get("unchanged", {}).get(at, ())) for at in (name, name + BUFFERS))
+        self._left_out = max(self._left_out, facts.get("left out", 0) - flat + unchanged)
+        if pretrained := msgspec.json.decode(own.get("pretrained", "{}"), type=dict[str, Pretrained]).get(name):
+            self._pretrained = msgspec.structs.replace(pretrained, prefix=public(pretrained.prefix))
+
+    def _add_partitions(self, optimizer: Mapping[str, Any], public: Callable[[str], str]) -> int:
+        """Adds the pieces in the state of a rank's ZeRO optimizer, and returns their number."""
+        pieces = msgspec.json.decode(optimizer["pieces"], type=dict[str, FlatPiece])
+        self._unverified += optimizer["weights"]
+        for key, piece in pieces.items():
+            partition = optimizer["weights"][piece.partition]
+            part = partition.view(-1).narrow(0, piece.start, piece.length) if piece.length else partition.new_empty(0)
+            self.weights.setdefault(public(key), ShardedWeight(piece.shape, [])).pieces.append(((piece.offset,), part))
+        return len(pieces)
 
     def _warn(self, state: Mapping[str, Any], name: str, facts: Mapping[str, Any]) -> None:
         own = metadata(state)
-        if count := facts.get("left out", 0) + sum(
-            len(own.get("unchanged", {}).get(at, ())) for at in (name, name + BUFFERS)
-        ):
-            self.warnings.add(
-                f"the state lacks {count} frozen tensors, which the script loads itself. Load the base model first, "
-                "and then this export with strict=False"
-            )
         if not facts:
             self.warnings.add(
                 "this state does not say which weights are tied or frozen: load the export with strict=False"
@@ -121,11 +139,15 @@ class SavedModel:
 
         Raises a CheckpointError unless the shards cover the tensor exactly.
         """
+        while self._unverified:
+            with self._contents.reading(self._unverified.pop()):
+                pass
         weight, count = self.weights[name], 0
         whole, seen = make(weight), dict[tuple[int, ...], object]()
         for offset, piece in {(at, each.data_ptr()): (at, each) for at, each in weight.pieces if each.numel()}.values():
+            into = whole if piece.dim() == whole.dim() else whole.view(-1)
             with self._contents.reading(piece):
-                count += 0 if offset in seen else copy_overlap(whole, [0] * whole.dim(), piece, offset)
+                count += 0 if offset in seen else copy_overlap(into, [0] * into.dim(), piece, offset)
                 if seen.setdefault(offset, content := content_of(piece)) != content:
                     raise CheckpointError(
                         f"the ranks have different values of {name}, and no device mesh says how these fit together, "
@@ -138,36 +160,37 @@ class SavedModel:
         return whole
 
 
-def export(model: SavedModel, output: Path, shard_bytes: int, on_progress: Callable[[int], object]) -> None:
-    """Exports a model to one file, or to a safetensors directory for transformers. Never overwrites a file."""
-    is_one_file = output.suffix in (*STATE_DICTS, SAFETENSORS)
-    folder = output.parent if is_one_file else output
-    files = {output.name: list(model.weights)} if is_one_file else _shards_of(model.weights, shard_bytes)
-    for path in [output] if is_one_file else output.glob(f"model*{SAFETENSORS}*"):
+def export(model: SavedModel, plan: ExportPlan, shard_bytes: int, on_progress: Callable[[int], object]) -> None:
+    """Writes the files of ``plan``. Never overwrites a file, and warns in ``model`` if a configuration was there."""
+    folder = plan.folder
+    # A loader would mix these with the new files.
+    other_shards = folder.glob(f"model*{SAFETENSORS}*") if plan.is_folder else ()
+    for path in (*(folder / file for file in plan.weights), *other_shards):
         if path.exists():
             raise CheckpointError(f"{path} exists: remove it, or name another output")
     folder.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(prefix=".seamark-export-", dir=folder) as scratch:
-        for file, names in files.items():
-            is_large = is_one_file and sum(model.weights[name].size for name in names) > shard_bytes
+        staged = {file: Path(scratch, f"{at}{Path(file).suffix}") for at, file in enumerate(plan.weights | plan.texts)}
+        for file, names in plan.weights.items():
+            is_large = sum(model.weights[name].size for name in names.values()) > shard_bytes
             tensors = dict(_whole_tensors(model, names, scratch if is_large else "", on_progress))
-            _write(tensors, model.tied, Path(scratch, file))
+            _write(tensors, plan.tied, staged[file])
             del tensors
-        if len(files) > 1:
-            size = sum(weight.size for weight in model.weights.values())
-            places = {name: file for file, names in files.items() for name in names}
-            index = Path(scratch, f"model{SAFETENSORS}.index.json")
-            index.write_text(json.dumps({"metadata": {"total_size": size}, "weight_map": places}, indent=2))
-            files[index.name] = []
-        for file in files:
-            fsync(Path(scratch, file))
-            move(Path(scratch, file), folder / file)
+        for file, text in plan.texts.items():
+            staged[file].write_text(text, encoding="utf-8")
+        for file, path in staged.items():
+            if not (target := folder / file).exists():
+                target.parent.mkdir(parents=True, exist_ok=True)
+                fsync(path)
+                move(path, target)
+            elif target.read_bytes() != path.read_bytes():
+                model.warnings.add(f"{target} was there and is kept, but the run has another one")
 
 
 def _whole_tensors(
-    model: SavedModel, names: list[str], scratch: str, on_progress: Callable[[int], object]
+    model: SavedModel, names: Mapping[str, str], scratch: str, on_progress: Callable[[int], object]
 ) -> Iterator[tuple[str, torch.Tensor]]:
-    """Yields the merged tensors by name. With ``scratch``, they are backed by files there to save memory."""
+    """Yields the merged tensors by their keys in ``names``. With ``scratch``, files there back them to save memory."""
 
     def make(weight: ShardedWeight) -> torch.Tensor:
         dtype = weight.pieces[0][1].dtype
@@ -177,8 +200,8 @@ def _whole_tensors(
             os.posix_fallocate(file.fileno(), 0, weight.size)
             return torch.from_file(file.name, True, math.prod(weight.shape), dtype=dtype).view(weight.shape)
 
-    for name in names:
-        yield name, model.joined(name, make)
+    for key, name in names.items():
+        yield key, model.joined(name, make)
         on_progress(model.weights[name].size)
 
 
@@ -197,14 +220,3 @@ def _write(tensors: dict[str, torch.Tensor], tied: Mapping[str, str], path: Path
     # Some mounts have no modes.
     with contextlib.suppress(OSError):
         path.chmod(mode)
-
-
-def _shards_of(weights: Mapping[str, ShardedWeight], limit: int) -> dict[str, list[str]]:
-    shards, used = [list[str]()], 0
-    for name, weight in weights.items():
-        if shards[-1] and used + weight.size > limit:
-            shards, used = [*shards, []], 0
-        shards[-1].append(name)
-        used += weight.size
-    number = "-{:05d}" + f"-of-{len(shards):05d}" if len(shards) > 1 else ""
-    return {f"model{number.format(at)}{SAFETENSORS}": names for at, names in enumerate(shards, 1)}

@@ -40,13 +40,14 @@ class StepContents:
 
     @contextlib.contextmanager
     def reading(self, tensor: torch.Tensor) -> Iterator[None]:
-        """Downloads and verifies a tensor, and frees that memory afterwards."""
+        """Downloads and verifies a tensor, and frees that memory afterwards. Only a whole tensor has a checksum."""
         starts = ((file, torch.frombuffer(file.data, dtype=torch.uint8).data_ptr()) for file in self._files)
         places = [(file, at) for file, start in starts if 0 <= (at := tensor.data_ptr() - start) < file.size]
         with _as_checkpoint_error():
             for file, offset in places:
                 file.fetch(offset, tensor.nbytes)
-        if (known := self._contents.get(tensor.data_ptr())) and not matches(known[1], known[0]):
+        known = self._contents.get(tensor.data_ptr())
+        if known and tensor.nbytes >= known[0].size and not matches(known[1], known[0]):
             raise CheckpointError(f"a tensor of step {self._saved.step} in {self._saved.directory} is damaged")
         yield
         for file, offset in places:

@@ -126,15 +126,16 @@ def list_steps(location: str, verifies: bool, as_json: bool) -> int:
     help="The size of each safetensors file in an OUTPUT directory. The export needs about this much memory.",
 )
 def export(location: str, output: Path, step: int | None, name: str | None, shard_megabytes: int) -> int:
-    """Exports the full weights of a model saved in LOCATION, with the keys of its state_dict.
+    """Exports the full weights of a model saved in LOCATION.
 
-    OUTPUT is a directory for safetensors, a file that ends in .safetensors, or one in .pt for torch.load. The shards of
-    FSDP2 and tensor parallelism are merged. No existing file is replaced.
+    OUTPUT is a directory for from_pretrained of transformers or PEFT, or a .safetensors or .pt file for the model's
+    state_dict. The ranks' shards are merged. No existing file is replaced.
     """
     from seamark._storage import export as exporting
+    from seamark._storage.export_plan import STATE_DICTS, plan_export
     from seamark._storage.step_contents import StepContents
 
-    if output.suffix not in exporting.STATE_DICTS and importlib.util.find_spec("safetensors") is None:
+    if output.suffix not in STATE_DICTS and importlib.util.find_spec("safetensors") is None:
         raise CommandError(
             "this format needs a package: pip install safetensors, or export to a .pt file", CONFIGURATION
         )
@@ -147,12 +148,14 @@ def export(location: str, output: Path, step: int | None, name: str | None, shar
         if name not in names and (name or len(names) > 1):
             raise click.UsageError(printable(f"choose a model with --model: {', '.join(names)}"))
         model = exporting.SavedModel(contents, name or names[0])
-        size = sum(weight.size for weight in model.weights.values())
+        shard_bytes = shard_megabytes * 10**6
+        plan = plan_export(model.outline, output, shard_bytes)
+        size = sum(model.weights[name].size for name in plan.names)
         with _progress("exporting", size) as advance:
-            exporting.export(model, output, shard_megabytes * 10**6, advance)
-    for warning in sorted(model.warnings):
+            exporting.export(model, plan, shard_bytes, advance)
+    for warning in sorted({*model.warnings, *plan.warnings}):
         click.echo(f"warning: {warning}", err=True)
-    click.echo(printable(f"{output}: {len(model.weights)} tensors of step {saved.step}, {decimal(size)}"))
+    click.echo(printable(f"{output}: {len(plan.names)} tensors of step {saved.step}, {decimal(size)}"))
     return SUCCEEDED
 
 

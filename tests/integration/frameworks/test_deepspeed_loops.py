@@ -8,8 +8,11 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
+import torch
+from click.testing import CliRunner
 
-from support.around_deepspeed import SCRIPT, check_failures
+from seamarkd.cli.checkpoints import checkpoints
+from support.around_deepspeed import SCRIPT, check_failures, result_in
 from support.unchanged_scripts import train_with_faults
 from support.with_deepspeed import needs_deepspeed
 
@@ -29,6 +32,19 @@ PRELOAD = "numpy,torch,torch._dynamo,torch.utils.cpp_extension,deepspeed,deepspe
 )
 def test_failures_change_no_weight_no_log_and_no_checkpoint(tmp_path: Path, kind: str, ranks: int) -> None:
     check_failures(tmp_path, kind, PRELOAD, ranks=ranks)
+
+
+def test_an_export_merges_the_partitions(tmp_path: Path) -> None:
+    location = str(tmp_path / "snapshots")
+    train_with_faults(tmp_path, "none", [SCRIPT, "zero2"], "--preload", PRELOAD, "--checkpoint-dir", location)
+    CliRunner().invoke(checkpoints, ["export", location, str(tmp_path / "model.pt")], catch_exceptions=False)
+    weights = [weight.flatten() for _, weight in sorted(torch.load(tmp_path / "model.pt").items(), key=place_in_model)]
+    assert torch.cat(weights).tolist() == result_in(tmp_path / "out")[0]["weights"]
+
+
+def place_in_model(entry: tuple[str, torch.Tensor]) -> tuple[str, bool]:
+    layer, _, kind = entry[0].partition(".")
+    return layer, kind == "bias"
 
 
 def test_another_number_of_ranks_is_refused(tmp_path: Path) -> None:

@@ -15,11 +15,7 @@ kind, out = sys.argv[1:]
 dist.init_process_group("gloo")
 torch.manual_seed(0)
 sizes = {"vocab_size": 33_333, "hidden_size": 16, "intermediate_size": 32, "num_hidden_layers": 1}
-model = LlamaForCausalLM(
-    config := LlamaConfig(**sizes, num_attention_heads=2, tie_word_embeddings=True, use_cache=False)
-)
-if dist.get_rank() == 0:
-    config.save_pretrained(f"{out}/model")
+model = LlamaForCausalLM(LlamaConfig(**sizes, num_attention_heads=2, tie_word_embeddings=True, use_cache=False))
 mesh, layers = dist.device_mesh.init_device_mesh("cpu", (2,)), model.model.layers
 if kind == "tp":
     plan = {"gate_proj": ColwiseParallel(), "up_proj": ColwiseParallel(), "down_proj": RowwiseParallel()}

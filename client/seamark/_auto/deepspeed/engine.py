@@ -7,6 +7,7 @@ needs no collective. Only the same number of ranks can continue from it.
 from __future__ import annotations
 
 import functools
+import json
 import sys
 import weakref
 import zlib
@@ -20,6 +21,7 @@ from torch.optim import Optimizer
 from seamark._auto.adapters.attaching import Unsupported, major_minor, missing_name, refuse
 from seamark._auto.adapters.attributes import AttributeState, Holder
 from seamark._base.patching import patch
+from seamark._state.schema import FlatPiece
 from seamark._state.stateful import Value
 from seamark._torch.tensors import on_gpu, to_gpu
 
@@ -191,6 +193,9 @@ class _Partitions(Optimizer):  # type: ignore[misc] # torch is not checked
 
     Its groups have no parameters, because DeepSpeed manages their gradients. Each tensor is looked up when it is
     needed, because DeepSpeed replaces some when it loads a checkpoint.
+
+    Attributes:
+        partitioned_model: the model whose weights it has. An export finds them by the entry "pieces" of its state.
     """
 
     def __init__(self, engine: Any, frozen: Collection[int]) -> None:
@@ -221,6 +226,12 @@ class _Partitions(Optimizer):  # type: ignore[misc] # torch is not checked
             "precision": str(self._weights()[0].dtype),
             "checksum of the names, shapes and order of the weights": zlib.crc32(repr(places).encode()),
         }
+        self.partitioned_model = engine.module
+        groups = [*_lists(zero, "weights"), *([weight] for weight in self._untrained)]
+        indices = {id(weight): index for index, group in enumerate(groups) for weight in group}
+        partitions = self._weights()
+        pieces = {name: _piece_of(weight, partitions, indices[id(weight)]) for name, weight in named.items()}
+        self._pieces = json.dumps(pieces)
 
     @property
     def param_groups(self) -> list[dict[str, Any]]:
@@ -241,6 +252,7 @@ class _Partitions(Optimizer):  # type: ignore[misc] # torch is not checked
         return {
             "division": self._division,
             "weights": self._weights(),
+            "pieces": self._pieces,
             "masters": [master.detach() for master in masters],
             "inner": inner,
             "on a GPU": on_gpu(inner),
@@ -378,6 +390,20 @@ def without_padding(weight: Any) -> torch.Tensor:
         return weight
     begin = dist.get_rank(weight.ds_process_group) * weight.ds_tensor.numel()
     return weight.ds_tensor[: max(0, weight.ds_numel - begin)]
+
+
+def _piece_of(weight: Any, partitions: list[torch.Tensor], index: int) -> FlatPiece:
+    """Returns the part of ``weight`` that lies in this rank's partition with that index."""
+    own = without_padding(weight)
+    partition = partitions[index]
+    shape = list(getattr(weight, "ds_shape", weight.shape))
+    distance = (own.data_ptr() - partition.data_ptr()) // own.itemsize
+    start = max(distance, 0)
+    length = min(distance + own.numel(), partition.numel()) - start
+    if length <= 0 or not own.is_contiguous():
+        return FlatPiece(shape, index, 0, 0, 0)
+    begin = dist.get_rank(weight.ds_process_group) * weight.ds_tensor.numel() if hasattr(weight, "ds_tensor") else 0
+    return FlatPiece(shape, index, start, length, begin + start - distance)
 
 
 def fill(tensors: list[torch.Tensor], values: list[torch.Tensor]) -> None:

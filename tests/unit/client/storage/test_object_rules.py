@@ -2,6 +2,7 @@
 
 import types
 from contextlib import nullcontext
+from pathlib import Path
 
 import pytest
 import torch
@@ -13,6 +14,7 @@ from seamark._objects.mount import driver_of
 from seamark._objects.outages import diagnose
 from seamark._objects.saves import Upload, superseded
 from seamark._storage.export import SavedModel
+from seamark._storage.export_plan import plan_export
 
 
 def upload(step, part, attempt="a"):
@@ -60,7 +62,8 @@ def test_an_export_refuses_shards_that_do_not_fit(offset, why):
 
 
 def test_an_export_says_that_frozen_weights_are_missing():
-    assert "lacks 1 frozen" in str(saved_model((0, torch.ones(2)), **{" unchanged": {"m": {"base": 1}}}).warnings)
+    model = saved_model((0, torch.ones(2)), **{" unchanged": {"m": {"base": 1}}})
+    assert "lacks 1 frozen" in str(plan_export(model.outline, Path("model"), 100).warnings)
 
 
 @pytest.mark.parametrize(
