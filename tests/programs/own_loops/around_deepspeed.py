@@ -65,11 +65,13 @@ if "pipeline" in OPTIONS:
     sys.exit()
 loader = DataLoader(rows, 2, sampler=(sampler := DistributedSampler(rows)))
 if "configured" in OPTIONS:
+    with open(config_file := f"deepspeed-{dist.get_rank()}.json", "w") as file:
+        json.dump(config, file)
     engine, optimizer, loader, scheduler = deepspeed.initialize(
         model=model,
         model_parameters=groups,
         training_data=torch.utils.data.Subset(rows, range(len(rows))),
-        config=config,
+        config=config_file,
     )
     sampler = loader.data_sampler
 else:

@@ -32,6 +32,15 @@ INTERNAL_MODULES = tuple(
 SHARDS = "weights that ZeRO 3 shards but does not train"
 MOST_REFUSED_SNAPSHOTS = 200
 """The number of consecutive checks that find accumulated gradients, after which the user is warned."""
+ACCUMULATED = (
+    "averaged_gradients",
+    "all_grad_tensors",
+    "_offload_accumulated_param_ids",
+    "_offload_partition_only_param_ids",
+    "_offload_unpublished_param_ids",
+    "_offload_grad_written_ids",
+)
+"""The containers in which a ZeRO optimizer may keep gradients between updates. Each release and stage has some."""
 
 _has_gradients: weakref.WeakKeyDictionary[Any, bool] = weakref.WeakKeyDictionary()
 """For each engine of this process, whether it has run a backward pass since its last update."""
@@ -44,7 +53,10 @@ def watch_engines(report_skipped_update: Callable[[Any], object]) -> None:
         report_skipped_update: gets the torch optimizer inside an engine that has skipped its step after an overflow.
     """
     kind = sys.modules["deepspeed"].DeepSpeedEngine
-    finish_backward, update = getattr(kind, "_backward_epilogue", None), getattr(kind, "_take_model_step", None)
+    # An engine with an epilogue may also run it after a plain ``loss.backward()``.
+    backward = "_backward_epilogue" if hasattr(kind, "_backward_epilogue") else "backward"
+    finish_backward = getattr(kind, backward, None)
+    update = getattr(kind, "_take_model_step", None)
     if finish_backward is None or update is None:
         return  # `Engines.state` refuses this release
 
@@ -64,7 +76,7 @@ def watch_engines(report_skipped_update: Callable[[Any], object]) -> None:
         return result
 
     after_call(kind, "__init__", register)
-    patch(kind, "_backward_epilogue", finish_backward_and_mark)
+    patch(kind, backward, finish_backward_and_mark)
     patch(kind, "_take_model_step", update_and_report)
 
 
@@ -236,11 +248,7 @@ def _discard_gradients(engine: Any) -> None:
     zero.zero_grad()
     if type(zero).__name__ == "DeepSpeedZeroOptimizer":
         zero.micro_step_id = -1
-        zero.averaged_gradients.clear()
-        zero.all_grad_tensors.clear()
         if zero.cpu_offload:
             zero.reset_cpu_buffers()
-            for name in ("accumulated", "partition_only", "unpublished"):
-                getattr(zero, f"_offload_{name}_param_ids").clear()
-    elif engine.zero_optimization_stage() == 3:
-        zero._offload_grad_written_ids.clear()
+    for name in ACCUMULATED:
+        getattr(zero, name, {}).clear()

@@ -25,8 +25,8 @@ from seamark._state.schema import FlatPiece
 from seamark._state.stateful import Value
 from seamark._torch.tensors import on_gpu, to_gpu
 
-OLDEST, NEWEST = (0, 20), (0, 20)
-"""The oldest and newest DeepSpeed versions that this module is tested with."""
+OLDEST, NEWEST = (0, 16), (0, 20)
+"""The oldest and newest tested versions of DeepSpeed. Any other is protected too, if its engine has what is needed."""
 
 
 class _Names(NamedTuple):
@@ -104,8 +104,6 @@ def state_of(
 def why_not(engine: Any) -> str:
     """Why this engine can't have snapshots; empty if it can."""
     zero, kind = engine.optimizer, type(engine.optimizer).__name__
-    if major_minor(_version()) < OLDEST:
-        return f"it needs DeepSpeed {OLDEST[0]}.{OLDEST[1]} or newer, and this is {_version()}"
     if engine.zero_optimization_stage() and kind not in NAMES:
         return f"Seamark can't save the state of DeepSpeed's {kind}"
     if missing := missing_name(engine, _needed(engine)):
@@ -143,14 +141,19 @@ def name_of(engine: Any) -> str:
 
 def untested(engine: Any) -> dict[str, bool]:
     """Maps each untested DeepSpeed feature to whether ``engine`` uses it."""
-    zero, inner = engine.config.get("zero_optimization", {}), type(engine.basic_optimizer)
-    is_quantized = any(value for key, value in zero.items() if key.startswith("zero_quantized"))
+    inner = type(engine.basic_optimizer)
+
+    def setting(name: str) -> Any:
+        # ``engine.config`` may be the path of a file, and a release without a feature lacks its method.
+        return getattr(engine, name, bool)()
+
+    is_quantized = any(setting(f"zero_quantized_{kind}") for kind in ("weights", "nontrainable_weights", "gradients"))
     return {
-        "this version of DeepSpeed": major_minor(_version()) > NEWEST,
+        "this version of DeepSpeed": not OLDEST <= major_minor(_version()) <= NEWEST,
         f"DeepSpeed's {inner.__name__}": inner.__module__.startswith("deepspeed.") and not _is_cpu_adam(inner),
-        "ZeRO++": is_quantized or zero.get("zero_hpz_partition_size", 1) > 1,
+        "ZeRO++": is_quantized or setting("zero_hpz_partition_size") > 1,
         "DeepSpeed's experts or tensor parallelism": engine.has_moe_layers or engine.mpu is not None,
-        "DeepCompile": engine.config.get("compile", {}).get("deepcompile", False),
+        "DeepCompile": setting("is_deepcompile_enabled"),
     }
 
 
@@ -324,6 +327,7 @@ class PowersOfBetas:
 
     def __init__(self, optimizer: Any) -> None:
         self._update = functools.partial(optimizer.ds_opt_adam.adam_update, optimizer.opt_id)
+        self._entries = optimizer.state
         self.course: tuple[list[float], int, int] = [], 1, 0
         optimizer.register_step_post_hook(self._follow)
 
@@ -331,7 +335,11 @@ class PowersOfBetas:
         """Rebuilds the powers by replaying the steps from ``first`` to ``last`` on one-element tensors."""
         self.course = list(betas), first, last
         tensors = [torch.zeros(1, dtype=torch.float32, device="cpu") for _ in range(4)]
-        for step in range(first, last + 1):
+        steps = list(range(first, last + 1))
+        if len(self._entries) > 1:
+            # Each tensor has its own call, and some releases go back to pow() when a call repeats a step.
+            steps += steps[-1:]
+        for step in steps:
             self._update(step, 0.0, *betas, 1.0, 0.0, True, *tensors)
 
     def _follow(self, optimizer: Any, *_: Any) -> None:
