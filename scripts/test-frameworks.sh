@@ -83,12 +83,13 @@ for name; do
         on_gpus 2 python -m pytest tests/integration/auto_resume/test_failures.py -k torchtitan
         ;;
     loggers)
-        install wandb mlflow-skinny sqlalchemy alembic optuna pandas typeguard
+        install wandb mlflow-skinny sqlalchemy alembic flask flask-cors swanlab comet_ml clearml optuna pandas typeguard
         python -m pytest tests/unit/client/variables/test_tables.py
         python -m pytest tests/unit/client/auto/loops/test_same_run.py -k typechecked
-        python -m pytest tests/integration/auto_resume/test_{loggers_and_sweeps,patches}.py
+        python -m pytest tests/integration/auto_resume/test_{loggers_and_sweeps,wandb_online,other_trackers,patches}.py
+        # This release writes its file only in whole blocks.
         install wandb==0.30.0
-        python -m pytest tests/integration/auto_resume/test_loggers_and_sweeps.py -k old_wandb
+        python -m pytest tests/integration/auto_resume/test_{loggers_and_sweeps,wandb_online}.py -k "each_row_once or online"
         ;;
     public | public:*)
         chosen=()

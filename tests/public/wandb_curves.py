@@ -15,14 +15,14 @@ def wandb_points(work: Path) -> dict[str, object]:
     files = sorted(path for path in work.rglob("run-*.wandb") if path.parent == path.parent.resolve())
     points: dict[str, object] = {"W&B: runs": len({path.name for path in files})} if files else {}
     for path in files:
-        for step, row in _rows(path):
+        for step, row in rows_in(path):
             for name, value in row.items():
                 if not OF_THE_MACHINE.search(name):
                     points.setdefault(f"W&B: {name} at step {step}", value)
     return points
 
 
-def _rows(path: Path) -> Iterator[tuple[int, dict[str, str]]]:
+def rows_in(path: Path) -> Iterator[tuple[int, dict[str, str]]]:
     from wandb.proto.wandb_internal_pb2 import Record
 
     for data in _records(path.read_bytes()):

@@ -30,7 +30,8 @@ def patch(owner: Any, name: str, function: Callable[..., Any]) -> Undo:
     """Replaces a function of a class or a module, and returns a function that undoes this.
 
     The replacement has the original's name, docstring and signature, and pickles by that name. A module's function is
-    also replaced under its aliases, such as ``torch.serialization.save`` for ``torch.save``.
+    also replaced under its aliases, such as ``torch.serialization.save`` for ``torch.save``. The replacement
+    of a class method gets the class as its first argument.
     """
     return patch_all([(owner, name, function)])
 
@@ -41,7 +42,8 @@ def patch_all(patches: Sequence[tuple[Any, str, Callable[..., Any]]]) -> Undo:
         index_modules()
     undos = []
     for owner, name, function in patches:
-        original = getattr(owner, name)
+        is_of_class = isinstance(vars(owner).get(name), classmethod)
+        original = getattr(owner, name).__func__ if is_of_class else getattr(owner, name)
         if isinstance(owner, ModuleType) and not (type(original) is type(function) is FunctionType):
             function = _Replacement(function)
         _replacements[id(function)] = functools.update_wrapper(function, original)
@@ -52,7 +54,7 @@ def patch_all(patches: Sequence[tuple[Any, str, Callable[..., Any]]]) -> Undo:
         if isinstance(owner, ModuleType):
             places += _aliases(owner, original)
             _holders[id(function)] = list(_holders[id(original)])
-        undos += [_replace(*place, function) for place in places]
+        undos += [_replace(*place, classmethod(function) if is_of_class else function) for place in places]
     return functools.partial(_undo_all, undos)
 
 

@@ -161,7 +161,9 @@ class Metadata(TypedDict, total=False):
     taken_at: float
     """The time of the snapshot, which tells the script's earlier files from its later ones."""
     logger_steps: dict[str, int]
-    """The step of the next point of each W&B run, by its id (``_auto/files/logger_steps.py``)."""
+    """The next step of each W&B run and of each metric in MLflow (``_auto/files/logger_steps.py``)."""
+    logger_curves: dict[str, bytes]
+    """The latest rows and the summary of each W&B run, by its id (``_auto/files/curves.py``)."""
     later_files: list[str]
     """The files of an earlier attempt's later steps, which were still hidden from the script."""
     abandoned_periods: list[tuple[float, float]]

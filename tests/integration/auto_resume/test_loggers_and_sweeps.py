@@ -1,17 +1,19 @@
-"""The real W&B (offline), MLflow (on SQLite) and Optuna. ``scripts/test-frameworks.sh loggers`` installs them."""
+"""The real W&B (offline), MLflow with its server, and Optuna. ``scripts/test-frameworks.sh loggers`` installs them."""
 
 import re
 
 import pytest
-from packaging.version import Version
 
+from public.wandb_curves import rows_in
 from public.wandb_curves import wandb_points as points_by_step
+from support.mlflow_server import QUIET_MLFLOW, mlflow_server
 from support.spot_machines import saved_steps
 from support.trials import ABORTED, KILLED, SCRIPT, read, write
 from support.unchanged_scripts import train_with_faults
+from support.wandb_server import QUIET_WANDB
 
 pytestmark = pytest.mark.timeout(400)
-OFFLINE = {"WANDB_MODE": "offline", "WANDB_ERROR_REPORTING": "false", "MLFLOW_DISABLE_TELEMETRY": "true"}
+OFFLINE = QUIET_WANDB | QUIET_MLFLOW | {"WANDB_MODE": "offline"}
 
 
 def restart_and_resume(trial, home, script, set_up, step, end=""):
@@ -32,23 +34,19 @@ def test_wandb_continues_its_run_unless_the_user_names_one(trial, tmp_path, scri
     assert ("W&B begins another run" in read(tmp_path)) == (runs > 1)
 
 
-LOG_AND_WAIT = """\
-import pathlib, wandb
+LOG_COUNT = """\
+import wandb
 
-def log_and_wait(count):
+def log_count(count):
     wandb.log({"count": count, "label": f"point-{count}-end"})
-    files = list(pathlib.Path("wandb").glob("offline-run-*/*.wandb"))
-    while not any(f"point-{count}-end".encode() in path.read_bytes() for path in files):
-        time.sleep(0.01)
 
 """
-"""W&B needs a moment to write a point, and a kill may follow at once."""
 
 
 def test_wandb_points_without_a_step_get_those_of_an_undisturbed_run(trial, tmp_path, script):
     pytest.importorskip("wandb")
-    set_up = LOG_AND_WAIT + "wandb.init()\nwandb.log({'before': 1})"
-    step = "wandb.log({'epoch': epoch}, commit=False); log_and_wait(4 * epoch + step)"
+    set_up = LOG_COUNT + "wandb.init()\nwandb.log({'before': 1})"
+    step = "wandb.log({'epoch': epoch}, commit=False); log_count(4 * epoch + step)"
     restart_and_resume(trial, tmp_path, script, set_up, step, end="wandb.log({'after': 1})")
     expected = {"W&B: runs": 1, "W&B: before at step 0": "1", "W&B: after at step 13": "1"}
     expected |= {f"W&B: count at step {count + 1}": str(count) for count in range(12)}
@@ -61,12 +59,12 @@ def test_wandb_points_without_a_step_get_those_of_an_undisturbed_run(trial, tmp_
 def test_wandb_points_of_a_replay_get_their_first_steps(trial, tmp_path, script):
     pytest.importorskip("wandb")
     obstacle = "note_obstacle(Obstacle('a simulator', Rung.REPLAY, is_certain=True))"
-    set_up = f"""{LOG_AND_WAIT}
+    set_up = f"""{LOG_COUNT}
 from seamark._base.ladder import Obstacle, Rung
 from seamark._state.known_losses import note_obstacle
 wandb.init()
 wandb.log({{'before': 1}})"""
-    write(script, set_up, step=f"{obstacle}; log_and_wait(4 * epoch + step)")
+    write(script, set_up, step=f"{obstacle}; log_count(4 * epoch + step)")
     variables = OFFLINE | {"HOME": str(tmp_path), "TMPDIR": str(tmp_path)}
     assert [trial(tmp_path, script, variables=variables, kill_at=at) for at in (13, 0)] == [KILLED, 0], read(tmp_path)
     assert "falls back to a replay" in read(tmp_path)
@@ -104,7 +102,8 @@ def test_a_rollback_begins_one_new_wandb_run_or_names_the_lost_points(trial, tmp
     variables = OFFLINE | {"HOME": str(tmp_path), "TMPDIR": str(tmp_path)}
     assert trial(tmp_path, script, variables=variables, kill_at=13) == KILLED
     assert trial(tmp_path, script, variables=variables, ends_job=True) == 0
-    (saved,) = saved_steps(str(tmp_path))
+    # The kill may come before the rank has dropped its earlier snapshot.
+    saved = saved_steps(str(tmp_path))[-1]
     variables["SEAMARK_RESUME_STEP"] = str(saved.step)
     assert trial(tmp_path, script, variables=variables, kill_at=5) == KILLED
     assert ("W&B keeps the points" if arguments else "begins a new W&B run") in read(tmp_path)
@@ -178,16 +177,18 @@ def test_wandb_has_each_point_after_a_kill_of_another_rank_and_after_sigterm(tmp
 
 
 @pytest.mark.parametrize(("failure", "code"), [("os.kill(os.getpid(), signal.SIGKILL)", KILLED), ("1 / 0", 1)])
-def test_a_resume_says_if_an_old_wandb_has_dropped_points(trial, tmp_path, script, failure, code):
-    is_old = Version(pytest.importorskip("wandb").__version__) < Version("0.31")
-    end = f"if epoch == 1 and 'FAILS' in os.environ: {failure}"
-    write(script, "import wandb\nwandb.init()", step="wandb.log({'total': total})", end=end)
+def test_the_files_of_an_offline_run_have_each_row_once(trial, tmp_path, script, failure, code):
+    pytest.importorskip("wandb")
+    end = f"wandb.log({{'epoch': epoch}}, commit=False)\n    if epoch == 1 and 'FAILS' in os.environ: {failure}"
+    write(script, "import wandb\nwandb.init()", step="wandb.log({'count': 4 * epoch + step})", end=end)
     variables = OFFLINE | {"HOME": str(tmp_path), "TMPDIR": str(tmp_path)}
     assert trial(tmp_path, script, variables=variables | {"FAILS": "1"}) == code, read(tmp_path)
     assert trial(tmp_path, script, variables=variables) == 0, read(tmp_path)
-    ids = wandb_ids(tmp_path)
-    assert (len(ids), len(set(ids))) == (2, 1)
-    assert ("W&B's curves may have a gap" in read(tmp_path)) == (is_old and code == KILLED)
+    expected = {f"W&B: count at step {count}": str(count) for count in range(12)}
+    expected |= {f"W&B: epoch at step {4 * epoch + 4}": str(epoch) for epoch in range(3)}
+    assert points_by_step(tmp_path) == expected | {"W&B: runs": 1}
+    files = sorted(tmp_path.glob("wandb/offline-*/*.wandb"))
+    assert [step for path in files for step, _ in rows_in(path)] == [*range(13)]
 
 
 UNTIL_WRITTEN = """\
@@ -208,19 +209,36 @@ def test_wandb_writes_a_point_soon_because_its_rank_may_be_killed(trial, tmp_pat
     assert trial(tmp_path, script, variables=variables) == 0, read(tmp_path)
 
 
+@pytest.fixture(scope="module")
+def store(tmp_path_factory):
+    with pytest.MonkeyPatch.context() as patch:
+        for name, value in QUIET_MLFLOW.items():
+            patch.setenv(name, value)
+        pytest.importorskip("mlflow")
+        with mlflow_server(tmp_path_factory.mktemp("mlflow")) as url:
+            yield url
+
+
 @pytest.mark.parametrize("is_asynchronous", [False, True])
-def test_mlflow_continues_its_run(trial, tmp_path, script, monkeypatch, is_asynchronous):
-    monkeypatch.setenv("MLFLOW_DISABLE_TELEMETRY", "true")
-    monkeypatch.chdir(tmp_path)
-    mlflow, store = pytest.importorskip("mlflow"), f"sqlite:///{tmp_path}/runs.db"
-    set_up = f"import mlflow\nmlflow.set_tracking_uri({store!r}); mlflow.start_run()\n"
+def test_mlflows_server_has_one_run_with_each_point_once(trial, tmp_path, script, store, is_asynchronous):
+    client = pytest.importorskip("mlflow").MlflowClient(store)
+    experiment = client.create_experiment(tmp_path.name)
+    set_up = f"import mlflow\nmlflow.set_tracking_uri({store!r}); mlflow.start_run(experiment_id={experiment!r})\n"
+    set_up += "mlflow.log_metric('size', 8)\n"
     set_up += "mlflow.log_params({'at': time.time()}); mlflow.log_param('pid', os.getpid())"
     if is_asynchronous:
         set_up += "\nos.environ['MLFLOW_ASYNC_LOGGING_BUFFERING_SECONDS'] = '1'; mlflow.config.enable_async_logging()"
-    step = "mlflow.log_metric('total', total, 4 * epoch + step)"
-    restart_and_resume(trial, tmp_path, script, set_up, step, end="mlflow.flush_async_logging()")
-    (run,) = (client := mlflow.MlflowClient(store)).search_runs(["0"])
-    assert {point.step for point in client.get_metric_history(run.info.run_id, "total")} == set(range(12))
+    step = "mlflow.log_metric('total', total, 4 * epoch + step); mlflow.log_metrics({'epoch': epoch}, 4 * epoch + step)"
+    # The kill comes between a point and the next snapshot.
+    step += "; (epoch, step) == (1, 2) and 'NODE_FAILS' in os.environ and os.kill(os.getpid(), 9)"
+    write(script, set_up, step=step, end="mlflow.flush_async_logging()")
+    variables = OFFLINE | {"HOME": str(tmp_path), "TMPDIR": str(tmp_path)}
+    assert trial(tmp_path, script, variables=variables | {"NODE_FAILS": "1"}) == KILLED, read(tmp_path)
+    assert trial(tmp_path, script, variables=variables) == 0, read(tmp_path)
+    (run,) = client.search_runs([experiment])
+    histories = {key: client.get_metric_history(run.info.run_id, key) for key in run.data.metrics}
+    steps = {key: sorted(point.step for point in points) for key, points in histories.items()}
+    assert steps == {"size": [0], "total": [*range(12)], "epoch": [*range(12)]}
     assert run.info.status == "FINISHED"
 
 

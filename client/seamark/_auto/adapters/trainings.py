@@ -350,7 +350,7 @@ class RecordedTraining(TrainerRecord):
                 script.outputs.note_stop(saved.get("taken_at", math.inf))
             script.resume(saved, number, step, is_of_parent=self._is_of_parent)
             if not self._is_of_parent:
-                loggers.name_new_runs()
+                loggers.after_resume()
         self._begin_provisional_steps(saved)
         if self._leads_host:
             self.note(RESUMED, step)

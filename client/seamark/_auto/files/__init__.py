@@ -21,6 +21,7 @@ ranges        the pure rule that finds them in a file
 log_copies    finds the rotated copies of a log, and takes rotations back
 listings      lists a directory once for all of its logs
 logger_steps  counts the points of a logger that numbers them itself
+curves        the latest rows and the summary of a W&B run
 writers       continues, keeps or names the other files that are being written
 versions      detects other writers, and preserves the files that repeated code reads
 read_backs    finds a step that would read what later steps have written

@@ -164,6 +164,7 @@ class Outputs:
     def repeat_steps(self, saved: Metadata, *, is_custom_loop: bool) -> None:
         """Prepares for the steps after the snapshot ``saved`` of a loop that has ended before the failure."""
         self.writers.after_earlier_loop(saved)
+        self.logger_steps.restore(saved.get("logger_steps", {}), saved.get("logger_curves", {}))
         self._rotation.skip_steps(saved.get("written_again", {}))
         if saved:
             self._hide_later_files(saved, saved.get("taken_at", 0.0), is_custom_loop=is_custom_loop)
@@ -202,6 +203,8 @@ class Outputs:
             saved["written_again"] = self._rotation.at_snapshot(self.position.stage)
         if self.logger_steps.following:
             saved["logger_steps"] = dict(self.logger_steps.following)
+        if curves := self.logger_steps.packed_curves():
+            saved["logger_curves"] = curves
         return saved
 
     def undo(self) -> None:
@@ -242,8 +245,9 @@ class Outputs:
         later = self.series.recall_later(snapshot_at or math.inf, saved.get("latest_files", ()))
         self.own_names.update(map(os.path.basename, later))
         self.log_rewind.resume(saved.get("logs", {}), saved.get("log_ends", {}), snapshot_at, is_of_parent=is_of_parent)
-        self.logger_steps.restore({} if is_of_parent else saved.get("logger_steps", {}))
-        self.writers.resume({} if is_of_parent else saved, snapshot_at)
+        of_run: Metadata = {} if is_of_parent else saved
+        self.logger_steps.restore(of_run.get("logger_steps", {}), of_run.get("logger_curves", {}))
+        self.writers.resume(of_run, snapshot_at)
         self.read_backs.resume(saved)
         self._hide_later_files(saved, snapshot_at or math.inf, is_custom_loop="levels" in saved)
 
@@ -275,7 +279,7 @@ class Outputs:
         if is_from_start and not self.own_checkpoints:
             self.read_backs.start_over()
         self.log_rewind.start_over(is_from_start=is_from_start)
-        self.logger_steps.start_over(is_from_start=is_from_start and is_protected and not self.own_checkpoints)
+        self.logger_steps.are_restored = is_from_start and is_protected and not self.own_checkpoints
         for log_point in points if is_from_start else ():
             with contextlib.suppress(OSError):
                 log_point()

@@ -46,6 +46,11 @@ class ProvisionalFiles:
         self._known: set[str] = set()
         """The paths that this process has added to the journal."""
 
+    @property
+    def is_on(self) -> bool:
+        """Whether a resume is provisional."""
+        return self._folder is not None
+
     def begin(self, loop: int, taken_at: float | None) -> None:
         """Notes that the training ``loop`` continues from the state that was ``taken_at`` this time.
 

@@ -19,7 +19,7 @@ from seamark._auto.run.script_run import ScriptRun
 from seamark._base.user_code import has_hooks
 from seamark._worker.host import launched
 
-TRACKERS = ("wandb", "mlflow", "swanlab")
+TRACKERS = ("wandb", "mlflow", "swanlab", "comet_ml", "clearml", "aim.")
 """Modules that continue their own files at a resume, or begin others. These still belong to the run."""
 WITH_CACHES = (
     "tempfile", "filelock", "huggingface_hub", "datasets", "triton", "numba", "torch._inductor", "torch._dynamo",

@@ -24,13 +24,5 @@ def test_points_are_numbered_as_the_logger_does(points, expected):
 def test_a_snapshot_keeps_the_counts_of_runs_that_it_does_not_know():
     steps = LoggerSteps()
     steps.following = {"earlier": 1, "later": 2}
-    steps.restore({"earlier": 40})
+    steps.restore({"earlier": 40}, {})
     assert (steps.following, steps.are_restored) == ({"earlier": 40, "later": 2}, True)
-
-
-@pytest.mark.parametrize(("is_from_start", "following"), [(True, {"run": 2}), (False, {})])
-def test_the_logger_counts_only_if_the_script_may_resume_itself(is_from_start, following):
-    steps = LoggerSteps()
-    steps.following = {"run": 2}
-    steps.start_over(is_from_start=is_from_start)
-    assert (steps.following, steps.are_restored) == (following, is_from_start)

@@ -6,7 +6,7 @@ import types
 
 import pytest
 
-from seamark._auto.hooks import loggers
+from seamark._auto.hooks.trackers import runs
 
 SENDER = "def send(started, ended):\n    started.set()\n    ended.wait()"
 
@@ -16,18 +16,18 @@ SENDER = "def send(started, ended):\n    started.set()\n    ended.wait()"
 )
 def test_a_logger_is_named_only_while_it_runs(monkeypatch, package, is_of_script, is_named):
     told = []
-    monkeypatch.setattr(loggers, "tell_user", told.append)
-    monkeypatch.setattr(loggers, "has_hooks", lambda _: is_of_script)
+    monkeypatch.setattr(runs, "tell_user", told.append)
+    monkeypatch.setattr(runs, "has_hooks", lambda _: is_of_script)
     module = types.ModuleType(f"{package}.sender")
     exec(SENDER, vars(module))
     monkeypatch.setitem(sys.modules, module.__name__, module)
-    loggers.name_new_runs()
+    runs.name_new_runs()
     assert told == []
     started, ended = threading.Event(), threading.Event()
     thread = threading.Thread(target=module.send, args=(started, ended))
     thread.start()
     started.wait()
-    loggers.name_new_runs()
+    runs.name_new_runs()
     ended.set()
     thread.join()
-    assert [f"the runs of {package}." in text for text in told] == [True] * is_named
+    assert [f"the run of {package}." in text for text in told] == [True] * is_named

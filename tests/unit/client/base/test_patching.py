@@ -21,6 +21,21 @@ class Base:
         return 2 * number
 
 
+def test_a_class_method_stays_one() -> None:
+    class Named:
+        @classmethod
+        def name(cls) -> str:
+            return cls.__name__
+
+    class Derived(Named):
+        pass
+
+    undo = patch(Named, "name", lambda kind: kind.__name__.upper())
+    assert (Named.name(), Derived().name()) == ("NAMED", "DERIVED")
+    undo()
+    assert Derived.name() == "Derived"
+
+
 def test_hooks_keep_the_signature_and_an_inherited_method_stays_inherited() -> None:
     class Derived(Base):
         pass
