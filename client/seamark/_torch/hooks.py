@@ -14,6 +14,7 @@ from torch.compiler import is_dynamo_compiling
 
 from seamark._base.patching import replaced
 from seamark._torch.frame_callback import callback_getter
+from seamark._torch.whole_graphs import forbids_graph_breaks
 
 StepArguments = tuple[tuple[Any, ...], dict[str, Any]]
 """The positional and keyword arguments of ``optimizer.step``, beginning with the optimizer."""
@@ -115,8 +116,14 @@ def mark_as_scheduled(optimizer: Any) -> None:
 
 def before_each_update(optimizer: Any, function: Callable[[Any], object]) -> Any:
     """Registers a hook that calls ``function(optimizer)`` once the gradients are complete. Returns its handle."""
-    function = never_compiled(function)
-    return optimizer.register_step_pre_hook(never_compiled(lambda *given: after_closure(function, *given)))
+    uncompiled = never_compiled(function)
+    outside_compiler = never_compiled(lambda *given: after_closure(uncompiled, *given))
+
+    def hook(*given: Any) -> StepArguments | None:
+        # A function that changes the gradients has to be a part of a whole graph, whose inputs they are.
+        return after_closure(function, *given) if forbids_graph_breaks() else outside_compiler(*given)
+
+    return optimizer.register_step_pre_hook(hook)
 
 
 def after_closure(

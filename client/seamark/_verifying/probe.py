@@ -25,6 +25,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook, register_op
 from seamark._base.environment import AUTO_RESUME
 from seamark._base.patching import after_call, before_call, patch
 from seamark._torch.hooks import never_compiled
+from seamark._torch.whole_graphs import UncompiledHook
 from seamark._verifying.comparison import locate
 from seamark._verifying.guard import FileGuard
 from seamark._verifying.objects import Objects, gradients_of
@@ -64,8 +65,9 @@ class Probe:
         self._next_kill: Kill | None = None
         self._open: list[Values] = []
         """A stack of the states before the optimizer steps in progress, as one optimizer may wrap another."""
-        register_optimizer_step_pre_hook(never_compiled(lambda optimizer, *_: self._before_step(optimizer)))
-        register_optimizer_step_post_hook(never_compiled(lambda optimizer, *_: self._after_step(optimizer)))
+        register_optimizer_step_pre_hook(UncompiledHook(lambda optimizer, *_: self._before_step(optimizer)))
+        after_step = UncompiledHook(lambda optimizer, *_: self._after_step(optimizer), is_post_hook=True)
+        register_optimizer_step_post_hook(after_step)
         after_call(Call, "__init__", lambda call: setattr(self, "_call", call))
         before_call(torch.autograd, "backward", never_compiled(lambda *_, **__: self._reach("backward")))
         before_call(torch, "save", self._before_save)

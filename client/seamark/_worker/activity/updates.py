@@ -11,6 +11,7 @@ from torch.compiler import is_compiling
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from seamark._torch.hooks import StepArguments, after_closure, call_own_pre_hooks, compiler_callback, never_compiled
+from seamark._torch.whole_graphs import UncompiledHook
 from seamark._worker.activity.steps import STEPS
 
 Listener = Callable[[Any, bool], object]
@@ -31,12 +32,10 @@ class Updates:
         self._listeners: list[Listener] = []
         self._before_writes: list[weakref.WeakMethod[Callable[[Any], object]]] = []
         self._is_installed = self._breaks_graphs = False
-        self._outside_compiler: Callable[..., StepArguments | None] = never_compiled(
-            lambda *given: self._before_step(*given)
-        )
+        self._outside_compiler = UncompiledHook(lambda *given: self._before_step(*given))
 
     def install(self, *, in_compiled_code: bool) -> None:
-        """Registers the hook once. With ``in_compiled_code``, it also sees compiled steps, through a graph break."""
+        """Registers the hook once. With ``in_compiled_code``, it also sees compiled steps (`UncompiledHook`)."""
         self._breaks_graphs |= in_compiled_code
         if not self._is_installed:
             self._is_installed = True
@@ -55,7 +54,8 @@ class Updates:
     def call_before_write(self, method: Callable[[Any], object]) -> None:
         """Until `cancel`, calls ``method(optimizer)`` in each update, once the gradients are complete.
 
-        The method's object is not kept alive.
+        If one compiled graph has both the backward pass and the update, the method precedes it, and gets None. The
+        method's object is not kept alive.
         """
         self.cancel(method)
         self._before_writes.append(weakref.WeakMethod(method))
@@ -99,7 +99,7 @@ class Updates:
     def _before_write(self, optimizer: Any) -> None:
         for reference in self._before_writes:
             if method := reference():
-                method(optimizer)
+                method(None if self._outside_compiler.precedes_backward else optimizer)
 
 
 UPDATES = Updates()
