@@ -1,6 +1,6 @@
-# Needs no controller, only a secret, and a claim named training-data that all pods can write to (ReadWriteMany):
+# Needs no operator, only a secret, and a claim named training-data that all pods can write to (ReadWriteMany):
 #   kubectl create secret generic seamark --from-literal=secret=$(openssl rand -hex 32)
-#   kubectl apply -f indexed-job.yaml
+#   kubectl apply -f lost-pods.yaml -f indexed-job.yaml
 
 # Gives each pod a name that the others know: train-0.train, train-1.train, ...
 apiVersion: v1
@@ -31,6 +31,8 @@ spec:
       # Other codes are retried up to the limit, such as 2: a host or the bucket can't be reached.
       - {action: FailJob, onExitCodes: {operator: In, values: [1, 3, 64, 78, 130]}}
   template:
+    metadata:
+      labels: {seamark/replace-if-lost: "true"} # see lost-pods.yaml
     spec:
       subdomain: train
       restartPolicy: Never

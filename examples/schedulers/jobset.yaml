@@ -1,4 +1,5 @@
 # kubectl create secret generic seamark --from-literal=secret=$(openssl rand -hex 32)
+# kubectl apply -f lost-pods.yaml -f jobset.yaml
 apiVersion: jobset.x-k8s.io/v1alpha2
 kind: JobSet
 metadata:
@@ -22,6 +23,8 @@ spec:
               # Other codes are retried up to the limit, such as 2: a host or the bucket can't be reached.
               - {action: FailJob, onExitCodes: {operator: In, values: [1, 3, 64, 78, 130]}}
           template:
+            metadata:
+              labels: {seamark/replace-if-lost: "true"} # see lost-pods.yaml
             spec:
               restartPolicy: Never
               terminationGracePeriodSeconds: 120
@@ -38,3 +41,7 @@ spec:
                     - {name: PET_MASTER_ADDR, value: train-node-0-0.train}
                     - name: PET_NODE_RANK
                       valueFrom: {fieldRef: {fieldPath: "metadata.annotations['batch.kubernetes.io/job-completion-index']"}}
+                  volumeMounts:
+                    - {name: shm, mountPath: /dev/shm}
+              volumes:
+                - {name: shm, emptyDir: {medium: Memory}} # NCCL and the workers of a DataLoader need more than the usual 64 MB

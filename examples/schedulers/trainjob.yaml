@@ -1,4 +1,5 @@
 # kubectl create secret generic seamark --from-literal=secret=$(openssl rand -hex 32)
+# kubectl apply -f lost-pods.yaml -f trainjob.yaml
 # Only a runtime can set a failure policy. With torch-distributed, a job ends after 6 failed or preempted containers.
 apiVersion: trainer.kubeflow.org/v1alpha1
 kind: TrainingRuntime
@@ -28,12 +29,18 @@ spec:
                   # Other codes are retried up to the limit, such as 2: a host or the bucket can't be reached.
                   - {action: FailJob, onExitCodes: {operator: In, values: [1, 3, 64, 78, 130]}}
               template:
+                metadata:
+                  labels: {seamark/replace-if-lost: "true"} # see lost-pods.yaml
                 spec:
                   restartPolicy: Never
                   terminationGracePeriodSeconds: 120
                   containers:
                     - name: node
                       image: registry.example.org/train:latest
+                      volumeMounts:
+                        - {name: shm, mountPath: /dev/shm}
+                  volumes:
+                    - {name: shm, emptyDir: {medium: Memory}} # NCCL and the workers of a DataLoader need more than the usual 64 MB
 ---
 apiVersion: trainer.kubeflow.org/v1alpha1
 kind: TrainJob

@@ -27,7 +27,7 @@ PACKAGES = {
     # Without this name, the libraries would count as code of the script.
     Path("/opt/lib/site-packages"): Path(sysconfig.get_path("purelib")),
 }
-PYTHON = [Path(sys.base_prefix), *Path("/etc").glob(f"python{sysconfig.get_python_version()}")]
+PYTHON = [Path(sys.base_prefix).resolve(), *Path("/etc").glob(f"python{sysconfig.get_python_version()}")]
 """Debian's standard library has a link into /etc."""
 MOUNTS = {**{path: path for path in PYTHON}, **PACKAGES, Path("/opt/seamark/conf"): ROOT / "conf"}
 """What ``seamark_image`` needs besides /usr, by path in the container. A pod's volume could cover the checkout's."""

@@ -17,7 +17,17 @@ from typing import Any
 import pytest
 
 from support.checkout import PROGRAMS, ROOT
-from support.kubernetes_cluster import IMAGE, PATIENCE, Cluster, Pod, Resource, kubernetes, require_kubernetes
+from support.kubernetes_cluster import (
+    ADDRESS,
+    IMAGE,
+    NODE,
+    PATIENCE,
+    Cluster,
+    Pod,
+    Resource,
+    kubernetes,
+    require_kubernetes,
+)
 from support.pods import MANIFESTS, make_keys
 from support.sealed_host import remains_of
 from support.standalone import torchrun, wait_for
@@ -176,6 +186,51 @@ def test_an_indexed_job_loses_each_pod_twice(cluster: Cluster, data: Path) -> No
     for pod in pods.values():
         assert weights_in(pod.output) == expected
         assert re.search(r"succeeded.*\b5 restarts", pod.output.splitlines()[-1])
+
+
+def place_on_lost_node(cluster: Cluster, pod: Pod, address: str) -> None:
+    target = {"apiVersion": "v1", "kind": "Node", "name": "lost"}
+    cluster.create({"apiVersion": "v1", "kind": "Binding", "metadata": {"name": pod.name}, "target": target})
+    status = {"status": {"podIP": address, "podIPs": [{"ip": address}]}}
+    cluster.kubectl("patch", "pod", pod.name, "--subresource=status", f"--patch={json.dumps(status)}")
+
+
+def test_the_pod_of_an_unreachable_node_is_replaced_unless_it_answers(cluster: Cluster, data: Path) -> None:
+    """The node has no kubelet, so Kubernetes itself finds it unreachable, and evicts its pods."""
+    cluster.create({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "lost"}})
+    cluster.kubectl("cordon", NODE)
+    changes = {
+        "/spec/parallelism": 2,
+        "/spec/completions": 2,
+        f"{POD}/terminationGracePeriodSeconds": 1,
+        f"{CONTAINER}/command": ["sleep", "infinity"],
+        f"{CONTAINER}/resources": {},
+        f"{CONTAINER}/env": [],
+    }
+    job = {"images": with_test_image("registry.example.org/train"), "patches": [patch("Job", "train", changes)]}
+    cluster.apply([ROOT / "examples/schedulers/indexed-job.yaml"], job)
+    cluster.wait_for("two pods", lambda: len(cluster.pods) == 2)
+    answering, silent = cluster.pods
+    for pod, address in [(answering, ADDRESS), (silent, "10.88.0.200")]:
+        place_on_lost_node(cluster, pod, address)
+        tolerations = [each | {"tolerationSeconds": 1} for each in pod.resource["spec"]["tolerations"]]
+        cluster.kubectl("patch", "pod", pod.name, f"--patch={json.dumps({'spec': {'tolerations': tolerations}})}")
+    cluster.kubectl("uncordon", NODE)
+    terminating = ("get", "job", "train", "--output=jsonpath={.status.terminating}")
+    cluster.wait_for("the evictions", lambda: cluster.kubectl(*terminating) == "2")
+    assert len(cluster.pods) == 2
+
+    # Without kube-proxy, the API server has only its own address.
+    api = [{"name": "KUBERNETES_SERVICE_HOST", "value": ADDRESS}, {"name": "KUBERNETES_SERVICE_PORT", "value": "6443"}]
+    direct = {"op": "add", "path": f"{CONTAINER}/env", "value": api}
+    patches = [{"target": {"kind": "Deployment"}, "patch": json.dumps([direct])}]
+    cluster.apply(
+        [ROOT / "examples/schedulers/lost-pods.yaml"], {"images": with_test_image("python"), "patches": patches}
+    )
+    cluster.wait_for("the watcher and a replacement", lambda: sum(pod.is_ready for pod in cluster.pods) == 2)
+    assert index_of(cluster.pods[-1]) == index_of(silent)
+    assert silent.is_deleted
+    assert not answering.is_deleted
 
 
 @pytest.fixture

@@ -38,6 +38,10 @@ def test_pods_are_replaced_after_a_preemption_or_an_outage_and_not_after_an_erro
             ],
         }
         assert job["template"]["spec"]["restartPolicy"] == "Never", "a failure policy needs that"
+        assert "seamark/replace-if-lost" in job["template"]["metadata"]["labels"], "a failure policy needs that too"
+        pod = job["template"]["spec"]
+        assert {"name": "shm", "emptyDir": {"medium": "Memory"}} in pod["volumes"]
+        assert {"name": "shm", "mountPath": "/dev/shm"} in pod["containers"][0]["volumeMounts"]
         # Only the plain Job runs on a real Kubernetes.
         for field in ("completionMode", "backoffLimit", "backoffLimitPerIndex", "maxFailedIndexes", "podFailurePolicy"):
             assert job.get(field) == indexed["spec"].get(field)
