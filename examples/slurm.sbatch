@@ -22,11 +22,17 @@ export SEAMARK_INSECURE=1
 job=$SLURM_JOB_ID
 [[ -z ${SLURM_ARRAY_JOB_ID:-} ]] || job=${SLURM_ARRAY_JOB_ID}_$SLURM_ARRAY_TASK_ID
 
+# With OOMKillStep, a cluster kills the whole step when the kernel kills one process for memory.
+oom_option=$(srun --help | grep -o -m 1 -e --oom-kill-step)
+# After such a kill srun exits with 1, even if the job has recovered. So the tasks leave their own exit codes in files.
+codes=$(mktemp -d "$HOME/.seamark-exit-codes.XXXXXX")
+
 # Forward signals to the ranks that only the batch script gets (scancel --batch, --signal=B:...).
 for signal in TERM USR1 USR2; do
     trap "scancel --signal=$signal $job" "$signal"
 done
-srun --no-kill --kill-on-bad-exit=0 --wait=0 "${PYTHON:-python}" "$@" &
+SEAMARK_EXIT_CODE_DIR=$codes srun --no-kill --kill-on-bad-exit=0 --wait=0 ${oom_option:+"$oom_option=0"} \
+    "${PYTHON:-python}" "$@" &
 ranks=$!
 while kill -0 "$ranks" 2>/dev/null; do sleep 0.2; done
 # If a trapped signal interrupts `wait` just when the process ends, bash loses the exit code. So wait only once it has
@@ -34,6 +40,11 @@ while kill -0 "$ranks" 2>/dev/null; do sleep 0.2; done
 trap '' TERM USR1 USR2
 wait "$ranks"
 code=$?
+if ((code == 1)) && [[ $codes ]]; then
+    highest=$(cat "$codes"/* 2>/dev/null | sort -n | tail -n 1)
+    code=${highest:-1}
+fi
+rm -rf "$codes"
 # Don't queue a cancelled job again.
 if ((code == 143)) && [[ $(squeue --noheader --jobs="$job" --format="%T %r") =~ ^RUNNING|TimeLimit$ ]]; then
     scontrol requeue "$job"

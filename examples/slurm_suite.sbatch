@@ -78,9 +78,11 @@ told_to_end() {
     leave
 }
 export job
+# With OOMKillStep, a cluster kills the whole step when the kernel kills one process for memory.
+oom_option=$(srun --help | grep -o -m 1 -e --oom-kill-step)
 coproc daemons {
     exec srun --ntasks="$SLURM_JOB_NUM_NODES" --ntasks-per-node=1 --overlap --no-kill --kill-on-bad-exit=0 --wait=0 \
-        bash -c "$(declare -f on_node take_down leave told_to_end); on_node"
+        ${oom_option:+"$oom_option=0"} bash -c "$(declare -f on_node take_down leave told_to_end); on_node"
 }
 step=$daemons_PID
 exec {life}>&"${daemons[1]}" {said}<&"${daemons[0]}" {daemons[1]}>&- {daemons[0]}<&-

@@ -11,9 +11,19 @@
 # srun would report a missing command with exit code 2.
 command -v seamark >/dev/null || { echo "seamark is not on the PATH" >&2 && exit 127; }
 
-# The two options keep srun from killing the hosts that are still saving when the first one exits.
-srun --kill-on-bad-exit=0 --wait=0 seamark run --auto-resume "$@"
+# With OOMKillStep, a cluster kills the whole step when the kernel kills one process for memory.
+oom_option=$(srun --help | grep -o -m 1 -e --oom-kill-step)
+# After such a kill srun exits with 1, even if the job has recovered. So the tasks leave their own exit codes in files.
+codes=$(mktemp -d "$HOME/.seamark-exit-codes.XXXXXX")
+
+# The first two options keep srun from killing the hosts that are still saving when the first one exits.
+SEAMARK_EXIT_CODE_DIR=$codes srun --kill-on-bad-exit=0 --wait=0 ${oom_option:+"$oom_option=0"} seamark run --auto-resume "$@"
 code=$?
+if ((code == 1)) && [[ $codes ]]; then
+    highest=$(cat "$codes"/* 2>/dev/null | sort -n | tail -n 1)
+    code=${highest:-1}
+fi
+rm -rf "$codes"
 
 # In the last task of an array, SLURM_JOB_ID stands for the whole array.
 job=${SLURM_ARRAY_JOB_ID:-$SLURM_JOB_ID}${SLURM_ARRAY_TASK_ID:+_$SLURM_ARRAY_TASK_ID}

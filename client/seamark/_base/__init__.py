@@ -1,7 +1,7 @@
 """Internal helpers that need only the standard library. Every other part of Seamark may import them.
 
-Processes and the kernel: ``cgroups``, ``container_init``, ``marks``, ``open_files``, ``own_descriptor``, ``proc``,
-``scheduling``, ``system_calls``, ``timers`` and ``allowance``.
+Processes and the kernel: ``cgroups``, ``container_init``, ``exit_code_file``, ``marks``, ``open_files``,
+``own_descriptor``, ``proc``, ``scheduling``, ``system_calls``, ``timers`` and ``allowance``.
 
 Loading, identifying and patching code: ``after_import``, ``code_copy``, ``kept_sources``, ``logger_packages``,
 ``main_script``, ``patch_table``, ``patching``, ``source_files`` and ``user_code``.

@@ -166,6 +166,10 @@ SPARE_MEGABYTES = _declare(
     "SEAMARK_SPARE_MEGABYTES", Count("megabytes", turns_off=True), 1024,
     "The memory limit for each spare process's imports. 0 turns these imports off.",
     "reference/workers.md#slow-replacements")
+EXIT_CODE_DIR = _declare(
+    "SEAMARK_EXIT_CODE_DIR", Location(), "",
+    "A directory in which each `seamark` command or monitor leaves a file with its exit code.",
+    "operate/slurm.md#a-kill-for-memory")
 
 _section("Loops and files")
 OWN_PACKAGES: JobSetting[list[str]] = _declare(

@@ -23,6 +23,7 @@ from typing import Any, NamedTuple, NoReturn
 
 from seamark._base import environment as names
 from seamark._base import marks
+from seamark._base.exit_code_file import take_directory, write_exit_code
 from seamark._base.own_descriptor import keep_in_this_process
 from seamark._base.system_calls import memfd_create, pidfd_open, pidfd_wait
 from seamark._monitor.backoff import MAX_RESTART_DELAY, MAX_SHORT_LIVES, Lives
@@ -107,6 +108,7 @@ class Monitor:
         """The script's own signal handlers."""
         self._signals: list[int] = []
         self._wakeup_fd = -1
+        self._exit_code_directory = take_directory()
         self._woken, self._wake = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
         self._memory: int | None = None
         """The file in which each child leaves its state for the next one (``seamark._worker.host.host_memory``)."""
@@ -448,6 +450,7 @@ class Monitor:
             # The local agent removes it, unless it was killed.
             shutil.rmtree(self._directory, ignore_errors=True)
         self._store.end()
+        write_exit_code(self._exit_code_directory, code)
         sys.stdout.flush()
         sys.stderr.flush()
         # Not by an exception: the script's exit handlers belong to the child.

@@ -9,6 +9,7 @@ from importlib import import_module
 import click
 
 from seamark._base.container_init import fork_below_init
+from seamark._base.exit_code_file import take_directory, write_exit_code
 from seamark._protocol.codec import ProtocolError
 from seamark._protocol.releases import VERSION
 from seamarkd.cli.help_pages import TwoHelpPages
@@ -124,22 +125,30 @@ def main() -> None:
     """Runs the command line, and exits with its exit code."""
     fork_below_init()
     _import_command(sys.argv[1:2])
+    directory = take_directory()
+    code = _run_command()
+    write_exit_code(directory, code)
+    sys.exit(code)
+
+
+def _run_command() -> int:
+    """Runs the command line, prints its error if it has one, and returns its exit code."""
     try:
         code = cli.main(standalone_mode=False)
     except click.UsageError as error:
         click.UsageError(_printable_lines(error.format_message()), error.ctx).show()
-        sys.exit(USAGE)
+        return USAGE
     except click.ClickException as error:
         error.show()
-        sys.exit(error.exit_code)
+        return error.exit_code
     except click.Abort:
-        sys.exit(INTERRUPTED)
+        return INTERRUPTED
     except (CommandError, ProtocolError, StateError, PermissionError, SettingsError) as error:
         click.echo(f"seamark: {_printable_lines(str(error))}", err=True)
         if isinstance(error, CommandError):
-            sys.exit(error.code)
-        sys.exit(UNREACHABLE if isinstance(error, ProtocolError) else CONFIGURATION)
-    sys.exit(code if isinstance(code, int) else 0)
+            return error.code
+        return UNREACHABLE if isinstance(error, ProtocolError) else CONFIGURATION
+    return code if isinstance(code, int) else 0
 
 
 def _import_command(names: list[str]) -> None:

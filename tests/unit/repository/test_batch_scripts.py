@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 import signal
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -25,10 +26,13 @@ JOBS = 20
 
 def environment(directory: Path, commands: dict[str, str]) -> dict[str, str]:
     for name, text in {"scancel": "", "scontrol": 'echo "$@"', **commands}.items():
-        (directory / name).write_text(f"#!/bin/sh\n{text}\n")
+        (directory / name).write_text(
+            f'#!/bin/sh\n[ "$1" = --help ] && echo " --oom-kill-step[=0|1]" && exit\n{text}\n'
+        )
         (directory / name).chmod(0o755)
     return {
         "PATH": f"{directory}:{os.environ['PATH']}",
+        "HOME": str(directory),
         "SLURM_JOB_ID": "7",
         "SLURM_JOB_NODELIST": "n1",
         "SLURM_JOB_NUM_NODES": "1",
@@ -44,6 +48,36 @@ def test_a_job_whose_bucket_is_unreachable_is_queued_again_up_to_a_limit(
     env = environment(tmp_path, commands | {"seamark": f"exit {code}"}) | {"SLURM_RESTART_COUNT": str(restarts)}
     done = subprocess.run(["bash", ROOT / "examples" / example], env=env, capture_output=True, text=True, check=False)
     assert (done.stdout, done.returncode) == (output, code)
+
+
+AFTER_A_KILL_FOR_MEMORY = """
+case "$*" in *--oom-kill-step=0*) ;; *) exit 1 ;; esac
+while [ "${1#--}" != "$1" ]; do shift; done
+"$@"
+exit 1
+"""
+"""An srun that runs its task, and then exits as it does if the kernel has killed any process of the step."""
+COMMAND_WITH_CODE = """
+import sys
+from seamarkd.cli import main
+
+main.cli.main = lambda **_: int(sys.argv[-1])
+main.main()
+"""
+
+
+@pytest.mark.parametrize("example", ["schedulers/srun.sbatch", "slurm.sbatch"])
+@pytest.mark.parametrize(("code", "output"), [(0, ""), (1, ""), (143, "requeue 7\n")])
+def test_after_a_kill_for_memory_the_exit_code_of_the_tasks_counts(
+    tmp_path: Path, example: str, code: int, output: str
+) -> None:
+    (tmp_path / "command.py").write_text(COMMAND_WITH_CODE)
+    task = f'exec {sys.executable} {tmp_path}/command.py "$@"'
+    commands = {"squeue": "echo RUNNING", "srun": AFTER_A_KILL_FOR_MEMORY, "seamark": task, "python": task}
+    command = ["bash", str(ROOT / "examples" / example), str(code)]
+    done = subprocess.run(command, env=environment(tmp_path, commands), capture_output=True, text=True, check=False)
+    assert (done.stdout, done.returncode) == (output, code), done.stderr
+    assert not list(tmp_path.glob(".seamark*"))
 
 
 @pytest.mark.parametrize("example", STAND_INS)
