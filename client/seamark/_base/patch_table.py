@@ -287,6 +287,8 @@ REGISTERED = (
     Patch("sys.addaudithook", "_verifying/guard.py", When.VERIFY, "Keep the runs from changing the script's files."),
     Patch("torch.optim.optimizer.register_optimizer_step_pre_hook", "_worker/activity/updates.py", When.SNAPSHOTS,
           "Find the training loop, report progress, compare repeated steps, and wait for a snapshot's copy."),
+    Patch("torch._dynamo.output_graph.OutputGraph.call_user_compiler", "_torch/whole_graphs.py", When.SNAPSHOTS,
+          "Run that hook around a graph that has `optimizer.step()` and must not break, and no other."),
     Patch("torch.serialization.register_package", "_worker/activity/progress_signs.py", When.SNAPSHOTS,
           "Report calls of `torch.save` as progress."),
     Patch("torch.optim.Optimizer.{register_step_pre_hook,step}", "_torch/hooks.py", When.SNAPSHOTS,
