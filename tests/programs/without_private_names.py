@@ -99,6 +99,7 @@ def rename(old):
 def try_without(name):
     from seamark._auto.install.process import install
     from seamark._auto.install.script import begin_script
+    from seamark._auto.loops import importing
 
     notes = []
     (handler := logging.Handler()).emit = lambda record: notes.append(record.getMessage())
@@ -107,6 +108,14 @@ def try_without(name):
         rename(name)
         os.environ["SEAMARK_AUTO_RESUME"] = "1"
         install()
+        # A trainer that its adapter does not fit is compiled again from its source, which has the old name.
+        rewritten = importing.rewritten
+
+        def rewritten_and_renamed(*arguments, **named):
+            code, sites = rewritten(*arguments, **named)
+            return code and renamed(code, name), sites
+
+        importing.rewritten = rewritten_and_renamed
     with tempfile.TemporaryDirectory() as place:
         os.chdir(place)
         if name != "plain":

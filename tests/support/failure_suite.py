@@ -14,6 +14,7 @@ from support import with_torchtitan
 from support.checkout import PROGRAMS
 from support.standalone import Standalone, descendants_of, standalone, wait_for
 from support.unchanged_scripts import WITH_FAULTS, steps_by_process, train_plainly
+from support.with_lightning import LIGHTNING
 
 SCRIPTS, TIMEOUT = PROGRAMS / "adapters", 600.0
 
@@ -44,7 +45,7 @@ ADAPTERS = {
     "fsdp1-mixed": with_fsdp1("full", "original", "bfloat16"),
     "fsdp1-hybrid": with_fsdp1("hybrid", "flat", "bfloat16", ranks=4),
     "transformers": unchanged("transformers_trainer.py", "transformers.trainer"),
-    "lightning": unchanged("lightning_trainer.py", "lightning.pytorch"),
+    "lightning": unchanged("lightning_trainer.py", LIGHTNING),
     "deepspeed": unchanged("deepspeed_loop.py", "torch.utils.cpp_extension,deepspeed"),
     "torchtitan": Adapter(
         with_torchtitan.titan("without_checkpoints"), ("--auto-resume", *with_torchtitan.PRELOAD), steps=24

@@ -3,7 +3,8 @@
 A run starts with the first job of a command, and ends when the script finishes. Each layer imports only those below it:
 
 install          installs the hooks in a process, and reports the start and the end of its script
-trainers, loops  the adapters for frameworks and for custom loops, which report events to a lifecycle
+trainers         the adapters for frameworks, which report events to a lifecycle
+loops            the adapter for custom loops, which also protects a trainer that its own adapter does not fit
 deepspeed        the state of a DeepSpeed engine, for both of them
 adapters         what all adapters share, such as a training loop's entry in the run record
 hooks            intercepts the script's files, loggers and compilers: classify, ask the policy, act

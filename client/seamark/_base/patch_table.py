@@ -190,6 +190,8 @@ TEMPORARY = (
     Patch("transformers.Trainer.{_run_epoch,_save_checkpoint} transformers.trainer.speed_metrics",
           "_auto/trainers/transformers.py", When.AUTO,
           "Take and restore snapshots, check the state before a checkpoint, and correct the speed metrics."),
+    Patch("transformers.Trainer.get_batch_samples", "_auto/trainers/inline_loop.py", When.RESUME,
+          "Pass the finished steps of an epoch in transformers 4."),
     Patch("transformers.trainer_callback.CallbackHandler.on_epoch_begin", "_auto/trainers/transformers.py", When.AUTO,
           "Keep the weights that callbacks use there, and leave out the finished epochs in a resume."),
     Patch("transformers.Trainer.{get_resumed_dataloader?,_load_rng_state} transformers.trainer.skip_first_batches "

@@ -1,8 +1,12 @@
 """The Trainer of Lightning, with validations and checkpoints."""
 
-import lightning
 from small_training import EPOCHS, HELD_OUT, ROWS, Net, finish, make_optimizer
 from torch.utils.data import DataLoader
+
+try:
+    import lightning
+except ModuleNotFoundError:
+    import pytorch_lightning as lightning
 
 
 class Module(lightning.LightningModule):
@@ -13,7 +17,7 @@ class Module(lightning.LightningModule):
     def training_step(self, rows):
         return self.net(rows)["loss"]
 
-    def validation_step(self, rows):
+    def validation_step(self, rows, _):
         self.history.append(self.net(rows)["loss"].item())
 
     def configure_optimizers(self):

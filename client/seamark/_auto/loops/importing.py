@@ -6,21 +6,24 @@ import ast
 import builtins
 import contextlib
 import importlib.machinery
+import inspect
 import runpy
 import sys
 import threading
 import warnings
-from types import CodeType
+from collections.abc import Iterable
+from pathlib import Path
+from types import CodeType, ModuleType
 from typing import Any
 
-from seamark._auto.loops import original_code, packages
+from seamark._auto.loops import loop_hooks, original_code, packages
 from seamark._auto.loops.loop_hooks import sites
-from seamark._auto.loops.rewriting import rewritten
+from seamark._auto.loops.rewriting import HOOKS, rewritten
 from seamark._auto.run.script_run import current_run
 from seamark._base import kept_sources
 from seamark._base.after_import import AfterImport
 from seamark._base.patching import patch, replaced
-from seamark._base.user_code import HOOKED_FILES, is_users_file
+from seamark._base.user_code import HOOKED_FILES, codes_in, has_hooks, is_users_file
 from seamark._worker.errors.hook_errors import contained
 
 _replacing_compile = threading.RLock()
@@ -100,6 +103,29 @@ def with_hooks(code: CodeType, source: bytes, module: str, loader: Any = None) -
             _modules[path] = module
             return new
     return code
+
+
+def follow_loops_of(modules: Iterable[ModuleType]) -> None:
+    """Instruments the methods in a framework's imported modules, so that its loop is protected like any package's."""
+    for module in modules:
+        path = inspect.getfile(module)
+        if has_hooks(path):
+            continue
+        new, found = rewritten(Path(path).read_bytes(), path, module.__name__)
+        if new is None:
+            continue
+        sites.update({site.name: site for site in found})
+        vars(module)[HOOKS] = loop_hooks
+        HOOKED_FILES.add(path)
+        hooked = {_place_of(code): code for code in codes_in(new) if HOOKS in code.co_names}
+        members = (each for kind in vars(module).values() if type in type(kind).__mro__ for each in vars(kind).values())
+        for method in map(inspect.unwrap, filter(inspect.isfunction, members)):
+            if inspect.isfunction(method):
+                method.__code__ = hooked.get(_place_of(method.__code__), method.__code__)
+
+
+def _place_of(code: CodeType) -> tuple[str, str, int]:
+    return code.co_filename, code.co_qualname, code.co_firstlineno
 
 
 def _compiles_plainly(loader: Any) -> bool:

@@ -10,11 +10,12 @@ import contextlib
 import functools
 import inspect
 import json
-import operator
+import sys
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
+from types import CodeType
 from typing import Any
 
 import torch
@@ -34,17 +35,20 @@ from seamark._auto.adapters.attaching import (
 from seamark._auto.adapters.attaching import attach as attach_adapter
 from seamark._auto.adapters.attributes import Holder
 from seamark._auto.deepspeed import engine as deepspeed_engine
+from seamark._auto.loops.importing import follow_loops_of
 from seamark._auto.trainers.adapter import TrainerAdapter, refused_together
+from seamark._auto.trainers.inline_loop import InlineLoop, is_inline
 from seamark._auto.trainers.own_checkpoints.framework_checkpoints import is_torn, newest_of_trainer
 from seamark._base.patching import patch, replaced, wrapped
 from seamark._base.urls import is_url
 from seamark._state.first_weights import TOP
 from seamark._state.loaders.samples import rescaled
+from seamark._state.stateful import Value
 from seamark._torch.group import of_rank
 from seamark._worker.connection.notices import tell_user
 
-OLDEST, NEWEST = (5, 3), (5, 27)
-"""The oldest and newest transformers versions that this module is tested with."""
+OLDEST, NEWEST = (4, 45), (5, 27)
+"""The oldest and newest transformers versions that this module is tested with. Others only become suspects."""
 EPOCH_ARGUMENTS = {
     "epoch",
     "train_dataloader",
@@ -52,11 +56,15 @@ EPOCH_ARGUMENTS = {
     "epochs_trained",
     "steps_trained_in_current_epoch",
 }
-NEEDED = ("_run_epoch", "_save_checkpoint", "_load_rng_state", "_load_from_checkpoint")
-NEEDED_IN_NEWEST = ("get_resumed_dataloader",)
-FUNCTIONS = ("speed_metrics", "skip_first_batches")
-"""The methods of the trainer, and the functions of its module, that this module replaces or calls."""
-SUMS = ("_tr_loss", "_total_loss_scalar", "_globalstep_last_logged", "current_flos")
+SKIPPING = {"get_resumed_dataloader", "skip_first_batches"}
+"""The functions with one of which ``_run_epoch`` must skip the batches before a checkpoint."""
+LOOP = "_inner_training_loop"
+NEEDED = (
+    f"Trainer.{LOOP}", "Trainer._save_checkpoint", "Trainer._load_rng_state", "Trainer._load_from_checkpoint",
+    "TrainingArguments.eval_on_start", "speed_metrics", "skip_first_batches",
+)  # fmt: skip
+"""The names in the trainer's module that this module replaces or calls."""
+SUMS = ("_total_loss_scalar", "_globalstep_last_logged", "current_flos")
 """The trainer's attributes from which it computes the loss that it logs."""
 BEGAN_AT = ("_initial_global_step", "_initial_num_input_tokens_seen")
 PROGRESS = (
@@ -71,7 +79,7 @@ NOT_TRAINED = ("ref_model", "teacher_model", "reward_model")
 MANAGED = (
     "model", "model_wrapped", "deepspeed", "optimizer", "lr_scheduler", "state", "control", "train_dataset",
     "eval_dataset", "data_collator", "_eval_dataloaders", "_run_epoch", "_save_checkpoint", "_load_rng_state",
-    "get_resumed_dataloader", "gather_function", *NOT_TRAINED,
+    "get_resumed_dataloader", "get_batch_samples", "gather_function", *NOT_TRAINED,
 )  # fmt: skip
 
 
@@ -105,27 +113,34 @@ def attach() -> None:
             return run(resume_from_checkpoint)
         with contextlib.ExitStack() as hooks:
             with attaching(hooks):
-                refuse(why_not(trainer, is_trial=trial is not None))
-                adapter = hooks.enter_context(TrainerAdapter(trainer.args.output_dir, trainer=trainer))
-                if is_url(output := trainer.args.output_dir):
-                    tell_user(
-                        "transformers does not support URLs: it writes its own checkpoints to the local folder "
-                        f"{Path(output)}"
-                    )
-                hooks.enter_context(TrainerLoop(trainer, adapter).attached())
-                # The output directory of a run with a parent may have that parent's later checkpoints.
-                has_state = adapter.run.has_snapshot_in_memory or bool(adapter.run.parent and adapter.run.parent[1])
-                resume_from_checkpoint = None if has_state else _usable(resume_from_checkpoint, trainer)
+                if is_on() and trial is None and (misfit := _misfit(trainer)):
+                    suspect_untested({misfit: True})
+                    follow_loops_of([transformers.trainer])
+                else:
+                    refuse(why_not(trainer, is_trial=trial is not None))
+                    resume_from_checkpoint = _protect(trainer, hooks, resume_from_checkpoint)
             return run(resume_from_checkpoint)
 
     patch(Trainer, "train", train)
 
 
+def _protect(trainer: Trainer, hooks: contextlib.ExitStack, checkpoint: Any) -> Any:
+    """Adds the adapter to ``hooks``. Returns the checkpoint that the trainer has to load in place of the given one."""
+    adapter = hooks.enter_context(TrainerAdapter(trainer.args.output_dir, trainer=trainer))
+    if is_url(output := trainer.args.output_dir):
+        tell_user(
+            f"transformers does not support URLs: it writes its own checkpoints to the local folder {Path(output)}"
+        )
+    hooks.enter_context(TrainerLoop(trainer, adapter).attached())
+    # The output directory of a run with a parent may have that parent's later checkpoints.
+    has_state = adapter.run.has_snapshot_in_memory or bool(adapter.run.parent and adapter.run.parent[1])
+    return None if has_state else _usable(checkpoint, trainer)
+
+
 def why_not(trainer: Trainer, *, is_trial: bool = False) -> str:
     """Why this trainer can't have snapshots; empty if it can."""
-    if missing := _missing_name():
-        wanted = " to ".join(".".join(map(str, release)) for release in (OLDEST, NEWEST))
-        return f"it needs transformers {wanted}, and this is {transformers.__version__}, which has no {missing}"
+    if misfit := _misfit(trainer):
+        return f"it uses {misfit}"
     fsdp = getattr(trainer.accelerator.state, "fsdp_plugin", None) if trainer.is_fsdp_enabled else None
     reasons = {
         "the trials of a hyperparameter search differ from run to run": is_trial,
@@ -136,20 +151,35 @@ def why_not(trainer: Trainer, *, is_trial: bool = False) -> str:
     return next((reason for reason, holds in reasons.items() if holds), "")
 
 
-def _missing_name() -> str:
-    methods = (
-        *NEEDED,
-        *SUMS,
-        *(BEGAN_AT + NEEDED_IN_NEWEST if major_minor(transformers.__version__) >= NEWEST else ()),
-    )
+def _misfit(trainer: Trainer) -> str:
+    """Describes a trainer that `TrainerLoop` can't drive; empty if it can."""
     module = transformers.trainer
-    if missing := missing_name(module, [*(f"Trainer.{name}" for name in methods), *FUNCTIONS]):
-        return missing
-    arguments = {"Trainer._run_epoch": EPOCH_ARGUMENTS, "speed_metrics": {"split", "start_time"}}
-    for function, names in arguments.items():
-        for name in sorted(names - inspect.signature(operator.attrgetter(function)(module)).parameters.keys()):
-            return f"argument {name} in {function}"
-    return ""
+    missing = missing_name(module, [*NEEDED, *(f"Trainer.{name}" for name in SUMS)])
+    missing = missing or _missing_argument(module.speed_metrics, {"split", "start_time"})
+    if not missing and not is_inline(_code_of_loop(trainer)):
+        if "_run_epoch" not in _code_of_loop(trainer).co_names:
+            return f"an unknown loop in {type(trainer).__name__}"
+        missing = missing_name(module, ["Trainer._run_epoch", "Trainer._tr_loss"])
+        missing = missing or _missing_argument(Trainer._run_epoch, EPOCH_ARGUMENTS)
+        if not missing and SKIPPING.isdisjoint(_code(Trainer._run_epoch).co_names):
+            missing = "known way to skip batches"
+    return missing and f"transformers {transformers.__version__}, which has no {missing}"
+
+
+def _missing_argument(function: Callable[..., Any], names: set[str]) -> str:
+    missing = sorted(names - inspect.signature(function).parameters.keys())
+    return f"argument {missing[0]} in {function.__name__}" if missing else ""
+
+
+def _code(function: Callable[..., Any]) -> CodeType:
+    code: CodeType = inspect.unwrap(function).__code__
+    return code
+
+
+def _code_of_loop(trainer: Trainer) -> CodeType:
+    """Returns the code that runs the trainer's epochs. A subclass may have a copy of it, or only call it."""
+    codes = [_code(vars(kind)[LOOP]) for kind in type(trainer).__mro__ if LOOP in vars(kind)]
+    return next((code for code in codes if "on_train_begin" in code.co_names), codes[-1])
 
 
 def load_weights(trainer: Trainer, checkpoint: str) -> None:
@@ -188,12 +218,16 @@ class TrainerLoop(TrainerCallback):  # type: ignore[misc]
         self._epoch = self._skipped = 0
         """The current epoch, and how many of its batches the trainer skipped to resume from its own checkpoint."""
         self._until_loaded = contextlib.ExitStack()
+        self._until_end = contextlib.ExitStack()
+        self._inline: InlineLoop | None = None
+        """The running loop, if it has no method for an epoch."""
         self._began, self._earlier_seconds = time.time(), 0.0
 
     @contextlib.contextmanager
     def attached(self) -> Iterator[None]:
         """Installs the hooks while the context is active. This callback runs last, so it sees the others' changes."""
-        trainer, run_epoch, save = self._trainer, self._trainer._run_epoch, self._trainer._save_checkpoint
+        trainer = self._trainer
+        save = trainer._save_checkpoint
 
         def save_checkpoint(*arguments: Any, **named: Any) -> None:
             self._lifecycle.checkpoint_begins()
@@ -208,12 +242,15 @@ class TrainerLoop(TrainerCallback):  # type: ignore[misc]
 
         trainer.add_callback(self)
         try:
-            hooks = {"_run_epoch": functools.partial(self._run_epoch, run_epoch), "_save_checkpoint": save_checkpoint}
+            if not is_inline(_code_of_loop(trainer)):
+                self._until_end.enter_context(wrapped(trainer, _run_epoch=self._run_epoch))
             speeds = wrapped(transformers.trainer, speed_metrics=self._speed_metrics)
             top = replaced(trainer.callback_handler, on_epoch_begin=on_epoch_begin)
-            with replaced(trainer, **hooks), speeds, top, self._until_loaded:
+            with self._until_end, replaced(trainer, _save_checkpoint=save_checkpoint), speeds, top, self._until_loaded:
                 yield
         finally:
+            # Its frame refers back to this object, and would keep the model alive.
+            self._inline = None
             trainer.pop_callback(self)
 
     # --- callbacks -----------------------------------------------------------------------------------------
@@ -228,6 +265,9 @@ class TrainerLoop(TrainerCallback):  # type: ignore[misc]
                     objects, frozen, left_out = deepspeed_engine.state_of(
                         trainer.deepspeed, objects["schedule"], holders, frozen
                     )
+                if is_inline(code := _code_of_loop(trainer)):
+                    self._inline = InlineLoop(code)
+                    objects["sums of the loop"] = Value(self._inline.sums, self._inline.load_sums)
                 name = self._name()
                 suspect_untested(self._untested())
             adapter.begin(
@@ -244,6 +284,8 @@ class TrainerLoop(TrainerCallback):  # type: ignore[misc]
             self._lifecycle.give_up(str(reason))
             return
         self._is_on, self._saved, self._began = True, adapter.saved, time.time()
+        if self._inline:
+            self._enter_inline_loop(self._inline)
         if self._saved is not None:
             self._earlier_seconds = self._saved["seconds"]
             ranks = self._saved["ranks"]
@@ -259,7 +301,8 @@ class TrainerLoop(TrainerCallback):  # type: ignore[misc]
                 tell_user("total_flos will differ: with ZeRO 3, it counts the weights that happen to be gathered")
             # The script has had these already.
             self._until_loaded.enter_context(replaced(args, eval_on_start=False))
-            self._until_loaded.enter_context(replaced(trainer.callback_handler, on_epoch_begin=lambda _, __, c: c))
+            if not (self._inline and adapter.is_between_epochs):
+                self._until_loaded.enter_context(replaced(trainer.callback_handler, on_epoch_begin=lambda _, __, c: c))
             if adapter.has_ended:
                 # After its last checkpoint the trainer begins no epoch, but it still computes what train() returns.
                 self._load_ended()
@@ -310,8 +353,7 @@ class TrainerLoop(TrainerCallback):  # type: ignore[misc]
             return run_epoch(*in_order, **given)
         given |= zip(list(inspect.signature(Trainer._run_epoch).parameters)[1:], in_order, strict=False)
         trainer, saved, loader = self._trainer, self._saved, given["train_dataloader"]
-        self._has_epoch, self._epoch, self._skipped = True, given["epoch"], 0
-        self._has_length = transformers.trainer_utils.has_length(loader)
+        self._note_epoch(given["epoch"], loader)
         if self._epoch < self._first_epoch:
             if self._epoch == self._first_epoch - 1:
                 self._until_loaded.close()
@@ -333,14 +375,56 @@ class TrainerLoop(TrainerCallback):  # type: ignore[misc]
             until_first_batch.enter_context(replaced(transformers.trainer, skip_first_batches=lambda same, _: same))
             until_first_batch.enter_context(replaced(trainer, get_resumed_dataloader=lambda same, _: same))
             if saved is not None:
-                given |= self._continue_epoch(loader)
+                done = self._continue_epoch(loader)
+                # With another global batch size, the position may be in the middle of a step.
+                done -= done % trainer.args.gradient_accumulation_steps
+                given |= {
+                    "epochs_trained": self._epoch,
+                    "steps_trained_in_current_epoch": done,
+                    "resume_from_checkpoint": "",
+                }
                 until_first_batch.enter_context(replaced(trainer.args, ignore_data_skip=False))
             with replaced(trainer, **({} if saved is None else {"_load_rng_state": lambda _: None})):
                 batches = _Loader(loader, functools.partial(self._batches, loader, until_first_batch.close))
                 return run_epoch(**given | {"train_dataloader": batches})
 
-    def _continue_epoch(self, loader: Any) -> dict[str, Any]:
-        """Starts the interrupted epoch. Returns the arguments that make the trainer count on from the saved step."""
+    def _enter_inline_loop(self, inline: InlineLoop) -> None:
+        """Gives the loop a loader of resumable batches, and has it begin with the saved epoch."""
+        loader = inline["train_dataloader"]
+        skip = getattr(inline.module, "skip_first_batches", transformers.trainer.skip_first_batches)
+
+        def batches(skipped: int) -> Iterator[Any]:
+            trainer = self._trainer
+            saved = self._saved
+            self._note_epoch(inline["epoch"], loader)
+            if saved is not None:
+                skipped = rescaled(saved["skipped"], saved["batch size"], trainer.args.train_batch_size)
+            self._skipped = skipped
+            rest = skip(loader, skipped) if skipped else loader
+            if saved is not None:
+                done = self._continue_epoch(rest)
+                self._until_loaded.enter_context(inline.passing(done, trainer.args.gradient_accumulation_steps))
+            return self._batches(rest, self._until_loaded.close)
+
+        def skip_first_batches(given: Any, num_batches: int = 0) -> Any:
+            is_own = type(given) is _Loader
+            return _Loader(loader, functools.partial(batches, num_batches)) if is_own else skip(given, num_batches)
+
+        self._until_end.enter_context(replaced(inline.module, skip_first_batches=skip_first_batches))
+        inline.assign(train_dataloader=_Loader(loader, functools.partial(batches, 0)))
+        if self._adapter.has_ended:
+            inline.begin_with(sys.maxsize)
+        elif self._saved is not None:
+            inline.begin_with(self._saved["epoch"] + self._adapter.is_between_epochs)
+
+    def _note_epoch(self, number: int, loader: Any) -> None:
+        self._has_epoch = True
+        self._epoch = number
+        self._skipped = 0
+        self._has_length = transformers.trainer_utils.has_length(loader)
+
+    def _continue_epoch(self, loader: Any) -> int:
+        """Starts the interrupted epoch. Returns the number of its batches that are done."""
         trainer = self._trainer
         self._until_loaded.close()
         handler, idle = trainer.callback_handler, TrainerCallback.on_epoch_begin
@@ -349,10 +433,7 @@ class TrainerLoop(TrainerCallback):  # type: ignore[misc]
             self._adapter.begin_rerun(TOP)
             trainer.state.epoch = self._epoch
         trainer.control = handler.on_epoch_begin(trainer.args, trainer.state, trainer.control)
-        done = self._skipped + self._adapter.position_in(loader)[1]
-        # With another global batch size, the position may be in the middle of a step.
-        done -= done % trainer.args.gradient_accumulation_steps
-        return {"epochs_trained": self._epoch, "steps_trained_in_current_epoch": done, "resume_from_checkpoint": ""}
+        return self._skipped + self._adapter.position_in(loader)[1]
 
     def _batches(self, loader: Any, first: Callable[[], None]) -> Iterator[Any]:
         first()
@@ -395,7 +476,11 @@ class TrainerLoop(TrainerCallback):  # type: ignore[misc]
         # The weights are the final ones already, and a later training may have replaced that checkpoint.
         self._trainer.state.best_model_checkpoint = None
         # The trainer adds the loss since its last log to the total, which has it already.
-        self._trainer._tr_loss = torch.zeros_like(self._trainer._tr_loss)
+        self._loss_since_log().zero_()
+
+    def _loss_since_log(self) -> torch.Tensor:
+        loss: torch.Tensor = self._inline["tr_loss"] if self._inline else self._trainer._tr_loss
+        return loss
 
     def _load_finished_parent(self) -> None:
         assert self._saved is not None
@@ -403,7 +488,7 @@ class TrainerLoop(TrainerCallback):  # type: ignore[misc]
         self._load(is_last=True)
         self._saved = None
         # The parent's trainer has summed up its training.
-        trainer._total_loss_scalar -= trainer._tr_loss.item()
+        trainer._total_loss_scalar -= self._loss_since_log().item()
         trainer.state.log_history[:] = (entry for entry in trainer.state.log_history if "train_runtime" not in entry)
 
     def _beside(self) -> dict[str, Any]:
@@ -434,7 +519,7 @@ class TrainerLoop(TrainerCallback):  # type: ignore[misc]
     def _holders(self) -> dict[str, Holder]:
         trainer = self._trainer
         holders = {
-            "trainer": Holder(trainer, SUMS + BEGAN_AT, MANAGED),
+            "trainer": Holder(trainer, ("_tr_loss", *SUMS, *BEGAN_AT), MANAGED),
             "trainer.state": Holder(
                 trainer.state, PROGRESS + (INTERVALS if trainer.state.global_step else ()), ("log_history",)
             ),
@@ -501,6 +586,12 @@ class _Loader:
 
     def __init__(self, loader: Any, batches: Callable[[], Iterator[Any]]) -> None:
         self._loader, self._batches = loader, batches
+
+    @property  # type: ignore[misc]
+    def __class__(self) -> type:
+        # A loop may set the sampler's epoch only for a DataLoader.
+        kind: type = self._loader.__class__
+        return kind
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._loader, name)

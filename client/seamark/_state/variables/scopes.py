@@ -107,12 +107,26 @@ class Scopes:
         if frame is None or not _is_function(frame):
             (frame.f_globals if frame else self._modules.get(scope, ({},))[0]).update(values)
             return
-        code, variables = frame.f_code, frame.f_locals
-        for name in values.keys() & {*code.co_varnames, *code.co_cellvars, *code.co_freevars}:
-            variables[name] = values[name]
-        if sys.version_info < (3, 13):
-            ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(frame), 0)
-        _release(frame, variables)
+        assign_locals(frame, values)
+
+
+def locals_of(frame: FrameType) -> Variables:
+    """Returns a copy of the variables of a running function."""
+    variables = frame.f_locals
+    found = dict(variables)
+    _release(frame, variables)
+    return found
+
+
+def assign_locals(frame: FrameType, values: Mapping[str, Any]) -> None:
+    """Assigns variables of a running function, skipping those that it does not have."""
+    code = frame.f_code
+    variables = frame.f_locals
+    for name in values.keys() & {*code.co_varnames, *code.co_cellvars, *code.co_freevars}:
+        variables[name] = values[name]
+    if sys.version_info < (3, 13):
+        ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(frame), 0)
+    _release(frame, variables)
 
 
 def code_since(file: str, loop: range) -> list[tuple[CodeType, Variables, range]]:

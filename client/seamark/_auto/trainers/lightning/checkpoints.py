@@ -167,7 +167,7 @@ class ContinuedFit:
         """Starts the loaders again at the next batch. Lightning would give them the epoch's first batches twice."""
         trainer = self._trainer
         fetcher = inside.fetcher_of(trainer)
-        loaders = fetcher.combined_loader.flattened
+        loaders = inside.combined_loader_of(trainer.fit_loop).flattened
         trained = inside.next_batch_index(trainer)
         if self._seed_of_batches is not None:
             seeding.seed_epoch(trainer, self._seed_of_batches, self._data_rank())
@@ -187,7 +187,7 @@ class ContinuedFit:
 
     # --- checkpoints ---------------------------------------------------------------------------------------
 
-    def _end_batch(self, on_advance_end: Callable[[Any], None], fetcher: Any) -> None:
+    def _end_batch(self, on_advance_end: Callable[..., None], *arguments: Any) -> None:
         if not (self._loop and self._loop.is_on):
             self._adapter.run.call.ping()
             # A checkpoint has no gradients that are still being accumulated.
@@ -195,7 +195,7 @@ class ContinuedFit:
             if has_updated and self._trainer.global_step >= self._saved_step + self._every:
                 self._save(has_ended=False)
                 self._adapter.report_checkpoint(self._saved_step)
-        on_advance_end(fetcher)
+        on_advance_end(*arguments)
 
     def _save(self, *, has_ended: bool) -> None:
         """Writes a checkpoint. All ranks call this together."""

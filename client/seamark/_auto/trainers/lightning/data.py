@@ -18,7 +18,9 @@ import torch
 from seamark._auto.trainers.lightning.loop import (
     combined_loader_of,
     fetcher_of,
+    fetches_indices,
     iterator_inside,
+    length_of_epoch,
     loops_with_loaders,
     make_loaders,
     package_of,
@@ -87,7 +89,7 @@ class Loaders:
 
         If ``saved`` is given, iterating over the loader restarts the epoch in its original order.
         """
-        return EpochLoader(fetcher_of(self._trainer), lambda: self._begin_again(saved["begun"]) if saved else None)
+        return EpochLoader(self._trainer, lambda: self._begin_again(saved["begun"]) if saved else None)
 
     def load_generators(self, saved: Mapping[str, Any]) -> None:
         """Restores the loaders' generators, and what the samplers of resting loaders keep from pass to pass.
@@ -120,7 +122,7 @@ class Loaders:
         fetcher, samplers = fetcher_of(self._trainer), self._samplers_with_epoch()
         random_numbers, epochs = get_random_numbers(), [sampler.epoch for sampler in samplers]
         if not begun["has_workers"]:
-            fetcher.combined_loader.reset()
+            combined_loader_of(self._loops["training"]).reset()
         put_back_random_numbers(begun["random_numbers"])
         for generator, state in zip(self._generators("training"), begun["generators"], strict=False):
             generator.set_state(state)
@@ -156,37 +158,42 @@ class EpochLoader(PassingOn):
 
     can_begin_again = True
 
-    def __init__(self, fetcher: Any, begin: Callable[[], None]) -> None:
-        self._fetcher, self._begin = fetcher, begin
-        first, *others = fetcher.combined_loader.flattened
+    def __init__(self, trainer: Any, begin: Callable[[], None]) -> None:
+        self._fetcher = fetcher_of(trainer)
+        self._combined = combined_loader_of(trainer.fit_loop)
+        self._has_length = length_of_epoch(trainer) is not None
+        self._has_indices = fetches_indices(package_of(trainer))
+        self._begin = begin
+        first, *others = self._combined.flattened
         self.stands_for = None if others else first
 
     def __getattr__(self, name: str) -> Any:
         # Without a length, the fetcher loads one batch ahead, so the loader's state is not that of the position.
-        has_state = name in ("state_dict", "load_state_dict") and self._fetcher.length is not None
+        has_state = name in ("state_dict", "load_state_dict") and self._has_length
         if has_state or name in ("dataset", "batch_sampler", "batch_size", "num_workers", "persistent_workers"):
             return getattr(self.stands_for, name)
         raise AttributeError(name)
 
     def __len__(self) -> int:
-        return len(self._fetcher.combined_loader)
+        return len(self._combined)
 
     def __iter__(self) -> EpochLoader:
         self._begin()
         return self
 
     def __next__(self) -> Any:
-        return next(self._fetcher)[0]
+        fetched = next(self._fetcher)
+        return fetched[0] if self._has_indices else fetched
 
     def inner_iterator(self) -> object | None:
         """See `PassingOn`. Without a length, the fetcher loads one batch ahead."""
-        is_direct = self.stands_for is not None and self._fetcher.length is not None
-        return iterator_inside(self._fetcher) if is_direct else None
+        is_direct = self.stands_for is not None and self._has_length
+        return iterator_inside(self._combined) if is_direct else None
 
 
 def generators_of(trainer: Any) -> list[torch.Generator]:
     """Returns the generators of the training loaders and their samplers."""
-    return _generators(fetcher_of(trainer).combined_loader.flattened)
+    return _generators(combined_loader_of(trainer.fit_loop).flattened)
 
 
 def _generators(loaders: list[Any]) -> list[torch.Generator]:

@@ -70,7 +70,7 @@ class Files:
         time.
         """
         self._checkpoint: str | None = None
-        self._tables: list[_Table] = []
+        self._tables: list[_Table | _RewrittenTable] = []
 
     @contextlib.contextmanager
     def watched(self, *, has_state: bool) -> Iterator[None]:
@@ -93,7 +93,8 @@ class Files:
                 if isinstance(logger, package.loggers.CSVLogger) and "://" not in logger.log_dir:
                     starts_over = self._continues and not has_state and not has_writer(logger)
                     writer = open_without_deleting(trainer, logger) if has_state or starts_over else logger.experiment
-                    self._tables.append(table := _Table(writer))
+                    table = _Table(writer) if hasattr(writer, "metrics_keys") else _RewrittenTable(writer)
+                    self._tables.append(table)
                     if starts_over:
                         # Lightning would delete the table, but repeated setup code may not remove the run's files.
                         table.go_back(0, [])
@@ -182,8 +183,7 @@ class _Table:
         self._last = _checksum_of(waiting[-1].values()) if waiting else self._last
 
     def packed(self) -> tuple[int, list[dict[str, Any]], int]:
-        waiting = [{name: _number(value) for name, value in row.items()} for row in self._writer.metrics]
-        return self.count, waiting, self._last
+        return self.count, _rows_in_memory(self._writer), self._last
 
     def go_back(self, count: int, waiting: Sequence[Mapping[str, Any]], last: int = 0) -> None:
         rows = self._rows()[: 1 + count]
@@ -210,6 +210,28 @@ class _Table:
             return []
         with self._path.open(newline="") as file:
             return list(csv.reader(file))
+
+
+class _RewrittenTable:
+    """The ``metrics.csv`` of an older CSVLogger, which keeps all rows in memory and writes the whole file each time."""
+
+    count = 0
+
+    def __init__(self, writer: Any) -> None:
+        self._writer = writer
+
+    def save(self, save: Callable[[], None]) -> None:
+        save()
+
+    def packed(self) -> tuple[int, list[dict[str, Any]], int]:
+        return 0, _rows_in_memory(self._writer), 0
+
+    def go_back(self, count: int, waiting: Sequence[Mapping[str, Any]], last: int = 0) -> None:
+        self._writer.metrics = list(map(dict, waiting))
+
+
+def _rows_in_memory(writer: Any) -> list[dict[str, Any]]:
+    return [{name: _number(value) for name, value in row.items()} for row in writer.metrics]
 
 
 def _about_new_run(logger: Any, *, is_restored: bool) -> str:

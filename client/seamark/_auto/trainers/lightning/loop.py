@@ -15,7 +15,7 @@ import sys
 import threading
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager
-from types import SimpleNamespace
+from types import ModuleType, SimpleNamespace
 from typing import Any
 
 import torch
@@ -36,10 +36,11 @@ VALUES = (
     "fit_loop.epoch_loop.val_loop._has_run",
     "fit_loop.epoch_loop.val_loop._last_val_dl_reload_epoch",
     "_checkpoint_connector._ckpt_path",
-    "_logger_connector._first_loop_iter",
     "_logger_connector._current_fx",
 )
 """The trainer attributes that, together with the progress counters, define the loop's position."""
+OPTIONAL_VALUES = ("_logger_connector._first_loop_iter",)
+"""Further such attributes, which older versions compute from the batch's index."""
 LAST_METRICS = {"last": "_callback_metrics", "logged": "_logged_metrics", "shown": "_progress_bar_metrics"}
 RESULT = "trainer.connectors.logger_connector.result._ResultMetric"
 NEEDED = (
@@ -54,8 +55,8 @@ NEEDED = (
     "_checkpoint_connector._restore_modules_and_callbacks",
     "_signal_connector._original_handlers",
     "_signal_connector.register_signal_handlers",
-    *(f"fetcher.{name}" for name in ("iterator", "fetched", "done", "length")),
-    "package.loggers.csv_logs.ExperimentWriter._check_log_dir_exists",
+    *(f"fetcher.{name}" for name in ("fetched", "done")),
+    "package.loggers.csv_logs.ExperimentWriter",
     *(f"package.loggers.CSVLogger.{name}" for name in ("_experiment", "_version")),
     *(f"package.{RESULT}.{name}" for name in ("_forward_cache", "_defaults", "_update_count")),
     "package.overrides.distributed._DatasetSamplerWrapper._sampler",
@@ -94,6 +95,11 @@ def missing_name(trainer: Any) -> str:
     fetcher = getattr(getattr(package.loops, "fetchers", None), "_PrefetchDataFetcher", object)()
     root = SimpleNamespace(**vars(trainer), package=package, fetcher=fetcher)
     return attaching.missing_name(root, NEEDED)
+
+
+def modules_of_loop(trainer: Any) -> list[ModuleType]:
+    """Returns the modules that run the trainer's epochs and steps."""
+    return [sys.modules[type(loop).__module__] for loop in (trainer.fit_loop, trainer.fit_loop.epoch_loop)]
 
 
 # --- hooks -------------------------------------------------------------------------------------------------
@@ -214,9 +220,11 @@ class Progress:
     def __init__(self, trainer: Any) -> None:
         self._validation = trainer.fit_loop.epoch_loop.val_loop
         self._places = dict(_counters(trainer.fit_loop, "fit_loop"))
-        for path in VALUES:
+        for path in (*VALUES, *OPTIONAL_VALUES):
             *owners, name = path.split(".")
-            self._places[path] = functools.reduce(getattr, owners, trainer), name
+            owner = functools.reduce(getattr, owners, trainer)
+            if hasattr(owner, name):
+                self._places[path] = owner, name
 
     def packed(self) -> dict[str, Any]:
         """Returns the progress counters as plain data."""
@@ -235,7 +243,7 @@ class Progress:
 
 def _counters(owner: Any, path: str) -> Iterator[tuple[str, tuple[Any, str]]]:
     for name, value in vars(owner).items():
-        if (dataclasses.is_dataclass(value) and hasattr(value, "reset")) or hasattr(value, "on_iteration_done"):
+        if (dataclasses.is_dataclass(value) and hasattr(value, "reset")) or hasattr(type(value), "restarting"):
             yield from _counters(value, f"{path}.{name}")
         elif dataclasses.is_dataclass(owner):
             yield f"{path}.{name}", (owner, name)
@@ -300,8 +308,22 @@ def fetcher_of(trainer: Any) -> Any:
 def set_fetched(trainer: Any, count: int) -> None:
     """Tells the fetcher how many batches of the epoch are taken, so that it knows the last one."""
     fetcher = fetcher_of(trainer)
-    if fetcher.length is not None:
-        fetcher.fetched, fetcher.done = count, count >= fetcher.length
+    if (length := length_of_epoch(trainer)) is not None:
+        fetcher.fetched, fetcher.done = count, count >= length
+
+
+def length_of_epoch(trainer: Any) -> int | None:
+    """Returns the number of batches in the training loaders. If that is None, the fetcher loads one batch ahead."""
+    try:
+        return len(combined_loader_of(trainer.fit_loop))
+    except (TypeError, NotImplementedError):
+        return None
+
+
+@functools.cache
+def fetches_indices(package: Any) -> bool:
+    """Whether a data fetcher yields each batch in a tuple, together with its index and that of its loader."""
+    return type(next(iter(package.utilities.CombinedLoader(range(1))))) is tuple
 
 
 def loops_with_loaders(trainer: Any) -> dict[str, Any]:
@@ -309,9 +331,9 @@ def loops_with_loaders(trainer: Any) -> dict[str, Any]:
     return {"training": trainer.fit_loop, "validation": trainer.fit_loop.epoch_loop.val_loop}
 
 
-def iterator_inside(fetcher: Any) -> object | None:
-    """Returns the iterator of a fetcher's first loader, or None if this version of Lightning keeps it elsewhere."""
-    iterators = getattr(getattr(fetcher.combined_loader, "_iterator", None), "iterators", ())
+def iterator_inside(combined_loader: Any) -> object | None:
+    """Returns the iterator of the first of the loaders, or None if this version of Lightning keeps it elsewhere."""
+    iterators = getattr(getattr(combined_loader, "_iterator", None), "iterators", ())
     return iterators[0] if iterators else None
 
 

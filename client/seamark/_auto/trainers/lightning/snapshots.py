@@ -23,6 +23,7 @@ from seamark._auto.adapters.attaching import Unsupported, attaching, is_on, majo
 from seamark._auto.adapters.attributes import SCALARS, Holder
 from seamark._auto.adapters.trainings import RecordedTraining
 from seamark._auto.files.spelling import spelled
+from seamark._auto.loops.importing import follow_loops_of
 from seamark._auto.record.directory import saved_at
 from seamark._auto.record.names import DIRECTORY
 from seamark._auto.run.script_run import current_run
@@ -42,8 +43,8 @@ from seamark._torch.group import own_rank, world_size
 from seamark._worker.connection.notices import tell_user
 from seamark._worker.errors.suspects import SUSPECTS
 
-OLDEST, NEWEST = (2, 5), (2, 6)
-"""The oldest and newest Lightning versions that this module is tested with."""
+OLDEST, NEWEST = (2, 0), (2, 6)
+"""The oldest and newest Lightning versions that this module is tested with. Others only become suspects."""
 STRATEGIES = ("SingleDeviceStrategy", "DDPStrategy", "FSDPStrategy", "ModelParallelStrategy")
 PRECISIONS = ("Precision", "MixedPrecision", "HalfPrecision", "DoublePrecision", "FSDPPrecision")
 REFUSED = {
@@ -76,6 +77,10 @@ def _resuming(trainer: Any) -> Iterator[None]:
         of_fit = [callback for callback in trainer.callbacks if _is_a(callback, "SeamarkCallback")]
         if of_fit:
             stack.enter_context(of_fit[0]._protecting(trainer))
+        elif is_on() and (misfit := _misfit(trainer)):
+            with attaching():
+                suspect_untested({misfit: True})
+                follow_loops_of(inside.modules_of_loop(trainer))
         elif is_on() or _has_callback(trainer, "AutoResume"):
             with attaching(hooks := stack.enter_context(contextlib.ExitStack())):
                 refuse(why_not(trainer))
@@ -112,12 +117,17 @@ def _directory_of_command() -> str:
     return f"{DIRECTORY}-{zlib.crc32(command.encode()):08x}"
 
 
+def _misfit(trainer: Any) -> str:
+    """Describes a trainer that `FitLoop` can't drive; empty if it can."""
+    missing = inside.missing_name(trainer)
+    return missing and f"Lightning {inside.package_of(trainer).__version__}, which has no {missing}"
+
+
 def why_not(trainer: Any) -> str:
     """Why this trainer can't have snapshots; empty if it can."""
-    strategy, version = trainer.strategy, inside.package_of(trainer).__version__
-    if (missing := inside.missing_name(trainer)) or major_minor(version) < OLDEST:
-        wanted = " to ".join(".".join(map(str, release)) for release in (OLDEST, NEWEST))
-        return f"it needs Lightning {wanted}, and this is {version}{missing and f', which has no {missing}'}"
+    if misfit := _misfit(trainer):
+        return f"it uses {misfit}"
+    strategy = trainer.strategy
     ranks = max(world_size(), int(os.environ.get("WORLD_SIZE", "1")))
     is_known = _is_a(strategy, *STRATEGIES) and not _is_a(strategy, "DeepSpeedStrategy")
     reasons = {
@@ -201,7 +211,7 @@ class FitLoop:
     def attached(self) -> Iterator[None]:
         """Installs the snapshot, log and checkpoint hooks in the trainer while the context is active."""
         trainer, fit_loop = self._trainer, self._trainer.fit_loop
-        self._fetcher = _Fetcher(self._next_batch)
+        self._fetcher = _Fetcher(self._next_batch, has_indices=inside.fetches_indices(inside.package_of(trainer)))
         if inside.lacks_slurm_requeue(trainer):
             tell_user(
                 "Lightning does not save and requeue at SIGUSR1 under seamark run, as under torchrun. To save before "
@@ -326,6 +336,9 @@ class FitLoop:
             return
         trainer = self._trainer
         self._fetcher.original = fetcher
+        if self._saved is not None:
+            # This loads the state, and some versions compute the batch's index before they fetch.
+            self._fetcher.fetch_ahead()
         advance(self._fetcher)
         is_manual = not trainer.lightning_module.automatic_optimization
         before, self._step_at_fetch = self._step_at_fetch, None
@@ -482,9 +495,9 @@ class FitLoop:
         trainer = self._trainer
         strategy, precision = type(trainer.strategy).__name__, type(trainer.precision_plugin).__name__
         return {
-            "this version of Lightning": major_minor(inside.package_of(trainer).__version__) > NEWEST,
+            "this version of Lightning": not OLDEST <= major_minor(inside.package_of(trainer).__version__) <= NEWEST,
             strategy: strategy not in STRATEGIES,
-            precision: precision not in PRECISIONS,
+            precision: precision.removesuffix("Plugin") not in PRECISIONS,
             "an on_load_checkpoint that does more than set attributes": _with_own_loading(trainer),
         }
 
@@ -501,12 +514,18 @@ def _by_class(things: list[Any]) -> dict[str, Any]:
 class _Fetcher:
     """A proxy for Lightning's data fetcher. ``advance`` uses only the batch of each fetched tuple."""
 
-    def __init__(self, next_batch: Callable[[], Any]) -> None:
+    def __init__(self, next_batch: Callable[[], Any], *, has_indices: bool) -> None:
         self.original: Any = None
         self._next_batch = next_batch
+        self._has_indices = has_indices
+        self._ahead: list[Any] = []
+
+    def fetch_ahead(self) -> None:
+        self._ahead.append(self._next_batch())
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self.original, name)
 
-    def __next__(self) -> tuple[Any, int, int]:
-        return self._next_batch(), 0, 0
+    def __next__(self) -> Any:
+        batch = self._ahead.pop() if self._ahead else self._next_batch()
+        return (batch, 0, 0) if self._has_indices else batch

@@ -14,14 +14,8 @@ import signal
 from collections import Counter, deque
 from pathlib import Path
 
-import lightning.pytorch as lightning
 import pytest
 import torch
-from lightning.pytorch import callbacks as builtin
-from lightning.pytorch.cli import SaveConfigCallback
-from lightning.pytorch.loggers import CSVLogger, Logger
-from lightning.pytorch.plugins import MixedPrecision
-from lightning.pytorch.trainer.connectors import callback_connector
 from torch import nn
 from torch.optim.lr_scheduler import ReduceLROnPlateau, StepLR
 from torch.utils.data import DataLoader, Dataset, IterableDataset
@@ -41,6 +35,14 @@ from seamark.integrations.lightning import AutoResume
 from support import one_rank
 from support.one_rank import Unsaved
 from support.proofs import cases, size
+from support.with_lightning import LIGHTNING
+
+lightning = importlib.import_module(LIGHTNING)
+builtin = lightning.callbacks
+callback_connector = lightning.trainer.connectors.callback_connector
+CSVLogger = lightning.loggers.CSVLogger
+MixedPrecision = getattr(lightning.plugins, "MixedPrecision", None) or lightning.plugins.MixedPrecisionPlugin
+SaveConfigCallback = importlib.import_module(f"{LIGHTNING}.cli").SaveConfigCallback
 
 pytestmark = [pytest.mark.proof, pytest.mark.filterwarnings("ignore::UserWarning", "ignore::FutureWarning")]
 
@@ -78,9 +80,9 @@ def _own_process(monkeypatch, memory, tmp_path):
     monkeypatch.setattr(trainer_adapter, "_remove_at_exit", lambda pid: None)
     monkeypatch.setattr(os, "environ", os.environ.copy())
     monkeypatch.chdir(tmp_path)
-    logging.getLogger("lightning.pytorch").setLevel(logging.ERROR)
+    logging.getLogger(LIGHTNING).setLevel(logging.ERROR)
     # Each start would look through all installed packages, and through all objects of the other tests.
-    monkeypatch.setattr(callback_connector, "_load_external_callbacks", lambda _: [])
+    monkeypatch.setattr(callback_connector, "_load_external_callbacks", lambda _: [], raising=False)
     gc.freeze()
     new_process()
     yield
@@ -126,7 +128,7 @@ class Model(lightning.LightningModule):
             self.log("first", loss)
         return loss
 
-    def validation_step(self, batch):
+    def validation_step(self, batch, batch_idx):
         self.log("val", self.loss(batch))
 
     def on_train_epoch_end(self):
@@ -211,7 +213,7 @@ def outcome(trainer, *, files=True):
 
 def script_with(*own, model=Model, data=shuffled, fit_options=(), **options):
     def script(*callbacks):
-        lightning.seed_everything(0, verbose=False)
+        lightning.seed_everything(0)
         copies = copy.deepcopy(own)
         for saves in (callback for callback in copies if getattr(callback, "dirpath", None)):
             # It has made its directory absolute before the run had its own.
@@ -401,7 +403,7 @@ class History:
         self.rows = []
 
 
-class InMemory(Logger):
+class InMemory(lightning.loggers.Logger):
     name, version, history = "memory", 0, None
 
     def log_hyperparams(self, *_):
@@ -414,7 +416,7 @@ class InMemory(Logger):
 
 def test_a_logger_that_keeps_its_history_in_memory_has_each_row_once(caplog):
     def script(*callbacks):
-        lightning.seed_everything(0, verbose=False)
+        lightning.seed_everything(0)
         trainer = made(*callbacks, logger=InMemory(), enable_checkpointing=False)
         trainer.fit(Model(), *shuffled())
         return trainer.logger.history.rows
@@ -500,7 +502,7 @@ def test_loaders_and_epoch_hooks_see_the_weights_of_the_first_time(every, caplog
 
 def test_several_fits_are_kept_apart():
     def script(*callbacks):
-        lightning.seed_everything(0, verbose=False)
+        lightning.seed_everything(0)
         first, model = made(*callbacks, Average(), max_epochs=1), Model()
         first.fit(model, *shuffled())
         first.fit_loop.max_epochs = 2
@@ -583,7 +585,7 @@ def test_a_trainer_of_the_other_package_continues():
             return torch.optim.Adam(self.parameters())
 
     def script(*callbacks, fails=False):
-        other.seed_everything(0, verbose=False)
+        other.seed_everything(0)
         options = {"max_epochs": 2, "logger": False, "enable_progress_bar": False, "enable_model_summary": False}
         other.Trainer(accelerator="cpu", callbacks=list(callbacks), **options).fit(model := Small(fails), shuffled()[0])
         return model.layer.weight.tolist()
