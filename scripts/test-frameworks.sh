@@ -112,10 +112,23 @@ for name; do
         on_gpus 4 python -m pytest -m "not proof" tests/gpu/test_megatron_on_gpus.py
         ;;
     oldest)
+        trainers=(tests/unit/client/auto/trainers/test_auto_resume_{trainer,lightning_trainer}.py)
+        # Old releases of Lightning import pkg_resources. Those of the package "lightning" also need a web server.
+        install transformers==4.57.6 pytorch-lightning==2.0.1 'setuptools<81'
+        python -m pip uninstall --quiet --yes kernels peft lightning
+        # NumPy 2 has removed this alias, which is all that would hold Lightning 2.0 at Python 3.12.
+        sed --in-place 's/np\.Inf/np.inf/' "$copy"/lib/*/site-packages/pytorch_lightning/callbacks/*.py
+        # With this Lightning, the reference of that test fails without Seamark.
+        python -m pytest "${trainers[@]}" -k "not continues_as_it_began"
+        python -m pytest tests/integration/auto_resume/test_failures.py -k "transformers or lightning"
+        # Its tokenizers have no build for this Python, and the tests need none.
+        install --no-deps transformers==4.45.2 pytorch-lightning==2.2.5 'huggingface_hub<1' 'setuptools<81'
+        python -m pip uninstall --quiet --yes kernels peft lightning tokenizers
+        python -m pytest "${trainers[@]}" -k "not continues_as_it_began"
         install transformers==5.3.0 lightning==2.5.0.post0
         # That release can't be imported beside the present ones of these.
         python -m pip uninstall --quiet --yes kernels peft
-        python -m pytest tests/unit/client/auto/trainers/test_auto_resume_{trainer,lightning_trainer}.py
+        python -m pytest "${trainers[@]}"
         # Also under torchrun, this Trainer can't load its own checkpoint to "cpu:0", the default device of several ranks.
         CUDA_VISIBLE_DEVICES='' ACCELERATE_TORCH_DEVICE=cpu \
             python -m pytest tests/integration/frameworks/test_auto_resume_transformers.py -k change_no_step
