@@ -21,6 +21,7 @@ from seamark._state.checksums import content_of
 from seamark._state.pretrained import Pretrained
 from seamark._state.resharding import copy_overlap
 from seamark._state.schema import BUFFERS, OFFSETS, FlatPiece, metadata
+from seamark._state.subclasses import by_owner
 from seamark._storage.export_plan import SAFETENSORS, STATE_DICTS, ExportPlan, ModelOutline
 from seamark._storage.step_contents import StepContents
 from seamark._torch.modules import public_name
@@ -96,7 +97,9 @@ class SavedModel:
         def public(key: str) -> str:
             return public_name(key, facts.get("wrappers", ()))
 
-        for key, piece in state[name].items():
+        saved = by_owner(state[name]), by_owner(state[name + BUFFERS])
+        weights, buffers = (_without_quantized(table, facts.get("quantized", {})) for table in saved)
+        for key, piece in weights.items():
             offset = tuple(state.get(name + OFFSETS, {}).get(key, [0] * piece.dim()))
             weight = self.weights.setdefault(public(key), ShardedWeight([0] * piece.dim(), []))
             ends = (start + length for start, length in zip(offset, piece.shape, strict=True))
@@ -104,12 +107,13 @@ class SavedModel:
             weight.pieces.append((offset, piece))
         flat = sum(self._add_partitions(state[optimizer], public) for optimizer in facts.get("partitions", ()))
         # Ranks may have other statistics. As in DDP, those of the first one count.
-        for key, buffer in state[name + BUFFERS].items():
+        for key, buffer in buffers.items():
             if key not in facts.get("temporary", ()):
                 self.weights.setdefault(public(key), ShardedWeight([*buffer.shape], [((0,) * buffer.dim(), buffer)]))
         self.tied |= {public(alias): public(key) for alias, key in facts.get("tied", {}).items()}
         unchanged = sum(len(own.get("unchanged", {}).get(at, ())) for at in (name, name + BUFFERS))
-        self._left_out = max(self._left_out, facts.get("left out", 0) - flat + unchanged)
+        quantized = sum(map(len, saved)) - len(weights) - len(buffers)
+        self._left_out = max(self._left_out, facts.get("left out", 0) - flat + unchanged + quantized)
         if pretrained := msgspec.json.decode(own.get("pretrained", "{}"), type=dict[str, Pretrained]).get(name):
             self._pretrained = msgspec.structs.replace(pretrained, prefix=public(pretrained.prefix))
 
@@ -158,6 +162,19 @@ class SavedModel:
                 f"the shards of {name} have {count} elements, but the whole tensor has {whole.numel()}"
             )
         return whole
+
+
+def _without_quantized(
+    table: Mapping[str, Mapping[str, torch.Tensor]], is_trained: Mapping[str, bool]
+) -> dict[str, torch.Tensor]:
+    """Returns the tensors whose values one saved part has. ``is_trained`` has the names of the quantized ones."""
+    plain = {key: parts[""] for key, parts in table.items() if "" in parts and key not in is_trained}
+    for key in table:
+        if key not in plain and is_trained.get(key, True):
+            raise CheckpointError(
+                f"{key} is quantized, and only its library can compute its values. Resume the script, and save there"
+            )
+    return plain
 
 
 def export(model: SavedModel, plan: ExportPlan, shard_bytes: int, on_progress: Callable[[int], object]) -> None:

@@ -1,5 +1,6 @@
 """The rules of object storage and of the export that need no server."""
 
+import json
 import types
 from contextlib import nullcontext
 from pathlib import Path
@@ -59,6 +60,24 @@ def saved_model(*pieces, **more):
 def test_an_export_refuses_shards_that_do_not_fit(offset, why):
     with pytest.raises(CheckpointError, match=why):
         saved_model((0, torch.zeros(2)), (offset, torch.ones(2))).joined("w", lambda weight: torch.empty(weight.shape))
+
+
+def test_an_export_has_float8_weights_and_leaves_out_quantized_ones():
+    def exported(is_trained):
+        table = {
+            "w": torch.ones(2),
+            "w..scale": torch.ones(()),
+            "base..codes": torch.ones(2),
+            "base..scale": torch.ones(1),
+        }
+        facts = {"models": {"m": {"quantized": {"base": is_trained}}}}
+        return saved_model((0, None), m=table, **{" objects": json.dumps(facts)})
+
+    model = exported(is_trained=False)
+    assert list(model.weights) == ["w"]
+    assert "lacks 1 frozen" in str(plan_export(model.outline, Path("model"), 100).warnings)
+    with pytest.raises(CheckpointError, match="base is quantized"):
+        exported(is_trained=True)
 
 
 def test_an_export_says_that_frozen_weights_are_missing():
