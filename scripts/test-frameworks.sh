@@ -4,7 +4,7 @@
 # newest older Python on this host that its pins allow. Each of these needs a further 7 GB until the script ends.
 #
 #   scripts/test-frameworks.sh                       all sets
-#   scripts/test-frameworks.sh trl oldest            some of them: trl, deepspeed, torchtitan, megatron, loggers, oldest
+#   scripts/test-frameworks.sh trl oldest            some of them: trl, deepspeed, torchtitan, megatron, torchao, loggers, oldest
 #   scripts/test-frameworks.sh public                the trainings of docs/train/packages.md that install from PyPI
 #   scripts/test-frameworks.sh public:litgpt         one of these
 set -euo pipefail
@@ -52,7 +52,7 @@ on_gpus() { # how many, the command...
     fi
 }
 
-(($#)) || set -- trl deepspeed torchtitan megatron loggers oldest public
+(($#)) || set -- trl deepspeed torchtitan megatron torchao loggers oldest public
 for name; do
     echo "== $name"
     case $name in
@@ -81,6 +81,11 @@ for name; do
         install torchtitan==0.4.0 torch==2.15.0
         on_gpus 2 python -m pytest tests/gpu/test_auto_resume_torchtitan.py
         on_gpus 2 python -m pytest tests/integration/auto_resume/test_failures.py -k torchtitan
+        ;;
+    torchao)
+        install torchao bitsandbytes
+        python -m pytest tests/unit/client/tracking/test_low_bit_libraries.py
+        python -m pytest tests/integration/auto_resume/test_failures.py -k torchao
         ;;
     loggers)
         install wandb mlflow-skinny sqlalchemy alembic flask flask-cors swanlab comet_ml clearml optuna pandas typeguard
@@ -134,7 +139,7 @@ for name; do
             python -m pytest tests/integration/frameworks/test_auto_resume_transformers.py -k change_no_step
         ;;
     *)
-        echo "test-frameworks.sh: no set is called $name: give trl, deepspeed, torchtitan, megatron, loggers, oldest or public" >&2
+        echo "test-frameworks.sh: no set is called $name: give trl, deepspeed, torchtitan, megatron, torchao, loggers, oldest or public" >&2
         exit 2
         ;;
     esac

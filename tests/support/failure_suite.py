@@ -38,12 +38,19 @@ def with_fsdp1(*arguments: str, ranks: int = 2) -> Adapter:
     return adapter._replace(command=[*adapter.command, *arguments], ranks=ranks)
 
 
+def with_torchao(kind: str) -> Adapter:
+    adapter = unchanged("torchao_loop.py", "torch.distributed.fsdp,torchao.float8,torchao.optim")
+    return adapter._replace(command=[*adapter.command, kind])
+
+
 ADAPTERS = {
     "custom": Adapter([SCRIPTS / "custom_loop.py"], ("--auto-resume",)),
     "track": Adapter([SCRIPTS / "tracked_loop.py"], (), reference=[SCRIPTS / "custom_loop.py"]),
     "fsdp1": with_fsdp1("full", "flat", "float32"),
     "fsdp1-mixed": with_fsdp1("full", "original", "bfloat16"),
     "fsdp1-hybrid": with_fsdp1("hybrid", "flat", "bfloat16", ranks=4),
+    "torchao-adamw8bit": with_torchao("adamw8bit"),
+    "torchao-float8": with_torchao("float8"),
     "transformers": unchanged("transformers_trainer.py", "transformers.trainer"),
     "lightning": unchanged("lightning_trainer.py", LIGHTNING),
     "deepspeed": unchanged("deepspeed_loop.py", "torch.utils.cpp_extension,deepspeed"),

@@ -64,7 +64,7 @@ def parts_of(tensor: Any) -> dict[str, torch.Tensor]:
     the wrapper's shape and dtype. A wrapper without `inner_names` is its own only part.
     """
     own = getattr(tensor, "_local_tensor", tensor)
-    if type(own) in _PLAIN:
+    if type(own) in _PLAIN or not is_wrapper(own):
         return {"": own.data}
     (suffix, first), *others = _innermost(own).items()
     is_alike = (first.shape, first.dtype) == (own.shape, own.dtype)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import importlib.util
 import re
 from collections.abc import Iterator
 from pathlib import Path
@@ -16,6 +17,8 @@ from support.unchanged_scripts import train_plainly
 pytestmark = pytest.mark.timeout(1500)
 
 NEEDS = {"deepspeed": with_deepspeed.needs_deepspeed, "torchtitan": with_torchtitan.needs_torchtitan}
+needs_torchao = pytest.mark.skipif(importlib.util.find_spec("torchao") is None, reason="needs torchao")
+NEEDS |= {"torchao-adamw8bit": needs_torchao, "torchao-float8": needs_torchao}
 
 
 @pytest.fixture(params=[pytest.param(name, marks=NEEDS.get(name, ())) for name in ADAPTERS])
