@@ -18,7 +18,7 @@ from support.checkout import ROOT
 CLIENT = ROOT / "client/seamark"
 PRIVATE = re.compile(r"_[A-Za-z]\w*|reducer")
 """DDP's reducer has no underscore, but it is not documented either."""
-ADAPTER = re.compile("accelerate|deepspeed|frameworks|lightning|loggers|torchft|torchtitan|transformers")
+ADAPTER = re.compile("accelerate|deepspeed|frameworks|lightning|loggers|torchft|torchtitan|trackers|transformers")
 """These use the private names of their framework, so only those count that they reach from an import of torch."""
 
 
