@@ -117,7 +117,9 @@ def mark_as_scheduled(optimizer: Any) -> None:
 def before_each_update(optimizer: Any, function: Callable[[Any], object]) -> Any:
     """Registers a hook that calls ``function(optimizer)`` once the gradients are complete. Returns its handle."""
     uncompiled = never_compiled(function)
-    outside_compiler = never_compiled(lambda *given: after_closure(uncompiled, *given))
+    outside_compiler: Callable[..., StepArguments | None] = never_compiled(
+        lambda *given: after_closure(uncompiled, *given)
+    )
 
     def hook(*given: Any) -> StepArguments | None:
         # A function that changes the gradients has to be a part of a whole graph, whose inputs they are.
