@@ -24,9 +24,7 @@ class AfterImport:
             self._then()
             return
         _FINDER.waiting.setdefault(self._module, []).append(self._then)
-        if _FINDER in sys.meta_path:
-            sys.meta_path.remove(_FINDER)
-        sys.meta_path.insert(0, _FINDER)
+        _FINDER.take_place()
 
 
 class _WaitingFinder(importlib.abc.MetaPathFinder):
@@ -35,6 +33,11 @@ class _WaitingFinder(importlib.abc.MetaPathFinder):
     def __init__(self) -> None:
         self.waiting: dict[str, list[Callable[[], object]]] = {}
         self._searching: set[str] = set()
+
+    def take_place(self) -> None:
+        """Makes this the first finder, or removes it if no module is awaited."""
+        others = [finder for finder in sys.meta_path if finder is not self]
+        sys.meta_path[:] = [self, *others] if self.waiting else others
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
         if name not in self.waiting or name in self._searching:
@@ -51,8 +54,8 @@ class _WaitingFinder(importlib.abc.MetaPathFinder):
             def exec_module(module: ModuleType) -> None:
                 execute(module)
                 functions = self.waiting.pop(name, ())
-                if not self.waiting and self in sys.meta_path:
-                    sys.meta_path.remove(self)
+                # The module may have added a finder that asks no other, as Comet does.
+                self.take_place()
                 for then in functions:
                     then()
 
