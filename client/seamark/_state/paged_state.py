@@ -37,9 +37,12 @@ def keeping_pages(optimizer: Any, saved: Any) -> Iterator[Any]:
                 optimizer.init_state(*place)
             filled[weight] = {}
             rest[index] = _fill(_paged_in(optimizer.state[weight]), rest[index], filled[weight])
+    orders = {weight: list(optimizer.state[weight]) for weight in filled}
     yield {**saved, "state": rest}
     for weight, tensors in filled.items():
-        optimizer.state[weight].update(tensors)
+        # The keys get their first order, which the script's own checkpoints show.
+        loaded = optimizer.state[weight] | tensors
+        optimizer.state[weight] = {key: loaded[key] for key in orders[weight] if key in loaded} | loaded
 
 
 def _paged_in(entry: Mapping[str, Any]) -> dict[str, torch.Tensor]:

@@ -134,7 +134,7 @@ def with_wrappers(state: Any) -> Any:
         case "wrapper" if issubclass(kind, torch.Tensor) and hasattr(kind, "__tensor_flatten__"):
             device = tensors_in(state[ATTRIBUTES])[0].device
             made = new_wrapper(kind, fields["shape"], fields["strides"], fields["dtype"], device)
-        case "dataclass" if dataclasses.is_dataclass(kind):
+        case "dataclass" if hasattr(kind, "__dataclass_fields__"):
             made = object.__new__(kind)
         case "tuple" if issubclass(kind, tuple):
             return made_immutable(kind, None, fields["items"])

@@ -42,7 +42,7 @@ def unsharded(value: Any) -> Any:
 
 def is_wrapper(value: object) -> bool:
     """Whether ``value``, or its shard, is of a subclass that implements the operators itself, as torchao's do."""
-    kind = type(getattr(value, "_local_tensor", value))
+    kind: Any = type(getattr(value, "_local_tensor", value))
     if kind in _PLAIN or not issubclass(kind, torch.Tensor):
         return False
     return kind.__torch_dispatch__ is not torch.Tensor.__torch_dispatch__

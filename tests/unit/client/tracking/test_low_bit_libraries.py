@@ -64,7 +64,7 @@ def test_a_resume_has_the_plain_bits(kind, config, dtype, source, memory, tmp_pa
             optimizer.step()
             optimizer.zero_grad()
         entry = optimizer.state[model[1].weight]
-        forms = {key: (type(value), hasattr(value, "is_paged")) for key, value in entry.items()}
+        forms = [(key, type(value), hasattr(value, "is_paged")) for key, value in entry.items()]
         return model[1].weight.tolist(), forms, first
 
     *plain, _ = train(8, None)
