@@ -82,6 +82,8 @@ class FirstWeights:
         self._may_be_step = False
         """Whether the stretch has entered a loop that may train, so that a use may belong to its first step."""
         self._has_used = False
+        self._loops_after_use: set[str] = set()
+        """The loops that have begun after a use of weights that can't be copied."""
         self._are_loaded = False
         """Whether a resume has put a copy into the models."""
 
@@ -135,14 +137,24 @@ class FirstWeights:
             self._keep(stretch, self._loose)
         WATCH.start(self._before_use, self._layers)
 
-    def loop_begins(self) -> None:
+    def loop_begins(self, loop: str) -> None:
         """Notes the first iteration of a loop that may train, whose uses belong to the stretch only if it does not."""
-        if self._has_used:
+        if self._has_used and self._are_out_of_reach:
+            # It may be a loop inside of the first step. No copy is at stake, so the update can decide.
+            self._loops_after_use.add(loop)
+        elif self._has_used:
             self._keep_all()
         self._may_be_step = True
 
+    def first_update(self, loops: Iterable[str]) -> None:
+        """Ends the running stretch at an update inside of ``loops``."""
+        if self._loops_after_use.intersection(loops):
+            self._keep_all()
+        self.stop()
+
     def stop(self) -> None:
-        """Ends the running stretch, if there is one. Call it at the first update."""
+        """Ends the running stretch, if there is one."""
+        self._loops_after_use.clear()
         self._stretch = None
         self._has_used = False
         WATCH.stop()

@@ -332,7 +332,7 @@ class Tracker:
             return
         if not level.trains:
             if level.entry and level.items.taken == 1:
-                cursor.state.first_weights.loop_begins()
+                cursor.state.first_weights.loop_begins(level.site.name)
             return
         if not (lifecycle := self._lifecycle or self._open_after_first_step(cursor)) or lifecycle.pending:
             return
@@ -512,7 +512,7 @@ class Tracker:
             return
         own = levels[levels.index(cursor.outermost) :]
         if not own[-1].trains:
-            cursor.state.first_weights.stop()
+            cursor.state.first_weights.first_update(level.site.name for level in own)
             for level, inner in itertools.zip_longest(own, own[1:]):
                 self._discovery.note_inner_loop(level.site.name, len(level.ended))
                 if level is not cursor.outermost and not level.trains:
