@@ -59,6 +59,7 @@ for name; do
     trl)
         install trl peft torchao
         python -m pytest tests/unit/client/auto/trainers/test_frozen_weights.py
+        python -m pytest tests/integration/frameworks/test_exports.py
         python -m pytest tests/integration/frameworks/test_auto_resume_trl.py tests/integration/auto_resume/test_patches.py
         python -m pytest --long tests/integration/frameworks/test_auto_resume_transformers.py -k peft
         on_gpus 2 python -m pytest --long tests/gpu/test_auto_resume_on_gpus.py -k peft
@@ -72,6 +73,8 @@ for name; do
         python -m pytest --long tests/integration/snapshots/test_bad_steps.py -k "deepspeed or zero2"
         python -m pytest tests/integration/auto_resume/test_failures.py -k deepspeed
         on_gpus 2 python -m pytest --long tests/gpu/test_deepspeed_on_gpus.py
+        install deepspeed==0.19.5 ninja
+        python -m pytest tests/integration/frameworks/test_deepspeed_loops.py -k export
         ;;
     torchtitan)
         install torchtitan==0.3.0

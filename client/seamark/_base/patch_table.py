@@ -75,7 +75,7 @@ PERMANENT = (
           "Observe the script's handlers, so that a stop flag set by one is not restored."),
     Patch("multiprocessing.process.BaseProcess.{_bootstrap,run}", "_auto/install/script.py", When.AUTO,
           "Detect whether a child has finished training, or has met an outage."),
-    Patch("deepspeed.DeepSpeedEngine.{__init__,_backward_epilogue,_take_model_step}",
+    Patch("deepspeed.DeepSpeedEngine.{__init__,_backward_epilogue,backward,_take_model_step}",
           "_auto/deepspeed/custom_loop.py", When.AUTO,
           "Find the engines of a custom loop, their accumulated gradients, and the steps that they skip."),
     Patch("multiprocessing.spawn.prepare", "_auto/install/launched_programs.py", When.CHILD,

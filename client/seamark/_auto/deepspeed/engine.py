@@ -25,7 +25,7 @@ from seamark._state.schema import FlatPiece
 from seamark._state.stateful import Value
 from seamark._torch.tensors import on_gpu, to_gpu
 
-OLDEST, NEWEST = (0, 16), (0, 20)
+OLDEST, NEWEST = (0, 17), (0, 20)
 """The oldest and newest tested versions of DeepSpeed. Any other is protected too, if its engine has what is needed."""
 
 
