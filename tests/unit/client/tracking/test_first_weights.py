@@ -61,3 +61,14 @@ def test_a_snapshot_that_can_wait_no_longer_for_a_copy_has_an_obstacle(run, has_
     assert not run.state.first_weights.puts_off_snapshot()
     assert run.state.first_weights.packed() == {}
     assert len(known_obstacles()) == 1
+
+
+@pytest.mark.parametrize(("training", "has_obstacle"), [("first", False), ("second", True)])
+def test_weights_that_cannot_be_copied_are_an_obstacle_only_if_a_later_loop_trains(run, training, has_obstacle) -> None:
+    watched = TrackedState({"model": run.model}, dict, {id(run.model.weight)}).first_weights
+    watched.watch(TOP)
+    watched.loop_begins("first")
+    run.model(torch.ones(2))
+    watched.loop_begins("second")
+    watched.first_update(["epochs", training])
+    assert bool(known_obstacles()) == has_obstacle
