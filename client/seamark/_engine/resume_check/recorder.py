@@ -119,6 +119,14 @@ class Recorder:
             self._note(self._step, update_at=max(self.losses, 1))
         if id(optimizer) in self._without_gradients and self._can_observe():
             self._observe_gradients(optimizer)
+        elif self._is_behind_proxy(optimizer) and self._can_observe() and (on_observed := self._on_observed()):
+            # There are no gradients to record, but a probe has to end before this update.
+            on_observed()
+
+    def _is_behind_proxy(self, optimizer: object) -> bool:
+        """Whether ``optimizer`` updates for one whose gradients are awaited, as the one inside of ZeRO does."""
+        awaited = (found for found in self._optimizers() if id(found) in self._without_gradients)
+        return any(getattr(found.register_step_pre_hook, "__self__", found) is optimizer for found in awaited)
 
     @property
     def awaits_gradients(self) -> bool:
