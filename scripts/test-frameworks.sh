@@ -91,10 +91,13 @@ for name; do
         python -m pytest tests/integration/auto_resume/test_failures.py -k torchao
         ;;
     loggers)
-        install wandb mlflow-skinny sqlalchemy alembic flask flask-cors swanlab comet_ml clearml optuna pandas typeguard
+        install wandb mlflow-skinny sqlalchemy alembic flask flask-cors optuna pandas typeguard
         python -m pytest tests/unit/client/variables/test_tables.py
         python -m pytest tests/unit/client/auto/loops/test_same_run.py -k typechecked
-        python -m pytest tests/integration/auto_resume/test_{loggers_and_sweeps,wandb_online,other_trackers,patches}.py
+        python -m pytest tests/integration/auto_resume/test_{loggers_and_sweeps,wandb_online,patches}.py
+        # A dependency of ClearML keeps the patched functions of os, which test_patches.py would take for further patches.
+        install swanlab comet_ml clearml
+        python -m pytest tests/integration/auto_resume/test_other_trackers.py
         # This release writes its file only in whole blocks.
         install wandb==0.30.0
         python -m pytest tests/integration/auto_resume/test_{loggers_and_sweeps,wandb_online}.py -k "each_row_once or online"
