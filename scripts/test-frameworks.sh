@@ -132,10 +132,12 @@ for name; do
         # With this Lightning, the reference of that test fails without Seamark.
         python -m pytest "${trainers[@]}" -k "not continues_as_it_began"
         python -m pytest tests/integration/auto_resume/test_failures.py -k "transformers or lightning"
-        # Its tokenizers have no build for this Python, and the tests need none.
-        install --no-deps transformers==4.45.2 pytorch-lightning==2.2.5 'huggingface_hub<1' 'setuptools<81'
-        python -m pip uninstall --quiet --yes kernels peft lightning tokenizers
-        python -m pytest "${trainers[@]}" -k "not continues_as_it_began"
+        install --no-deps transformers==4.45.2 tokenizers==0.22.2 pytorch-lightning==2.2.5 'huggingface_hub<1' 'setuptools<81'
+        python -m pip uninstall --quiet --yes kernels peft lightning
+        # The tokenizers that it pins have no build for this Python, and the tests only import them.
+        sed --in-place 's/"tokenizers>=[^"]*"/"tokenizers"/' "$copy"/lib/*/site-packages/transformers/dependency_versions_table.py
+        # These releases can't load their own checkpoints with torch's present default.
+        TORCH_FORCE_NO_WEIGHTS_ONLY_LOAD=1 python -m pytest "${trainers[@]}" -k "not continues_as_it_began"
         install transformers==5.3.0 lightning==2.5.0.post0
         # That release can't be imported beside the present ones of these.
         python -m pip uninstall --quiet --yes kernels peft

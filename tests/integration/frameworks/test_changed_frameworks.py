@@ -1,4 +1,4 @@
-"""A framework's next release may have other private names. The training then runs as without ``--auto-resume``."""
+"""A framework's next release may have other private names. The training then has the same result."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ NOT_NEEDED = {
     ("framework", "least"),
     [("transformers", 12), ("lightning", 25), ("deepspeed", 6)],
 )
-def test_without_any_one_name_it_trains_the_same_with_one_note(framework: str, least: int) -> None:
+def test_without_any_one_name_it_trains_the_same(framework: str, least: int) -> None:
     pytest.importorskip(framework)
     command = [sys.executable, PROGRAMS / "without_private_names.py", framework]
     done = subprocess.run(command, capture_output=True, text=True, check=True)
@@ -39,5 +39,9 @@ def test_without_any_one_name_it_trains_the_same_with_one_note(framework: str, l
     if "_run" in notes:
         # Without a hook around fit(), its updates can't be told from those of another unprotected loop.
         assert "found no training loop around" in notes["_run"].pop()
+    if framework != "deepspeed":
+        # Either the adapter does without the name, or the trainer's loop is protected like that of any package.
+        assert [name for name, told in notes.items() if name != "_run" and "auto-resume is attached" not in told] == []
+        return
     alone = ["not protected: this training runs without auto-resume"]
     assert notes == {name: ["auto-resume is attached"] if name in NOT_NEEDED else alone for name in notes}

@@ -139,7 +139,7 @@ def notes(caplog):
 EACH_EPOCH = {"eval_strategy": "epoch", "save_strategy": "epoch", "load_best_model_at_end": True}
 SETUPS = {
     "plain": {},
-    "accumulation": {"gradient_accumulation_steps": 2, "num_train_epochs": 5},
+    "accumulation": {"gradient_accumulation_steps": 2, "max_steps": 15},
     "evaluation": {**EACH_EPOCH, "eval_on_start": True, "lr_scheduler_type": "reduce_lr_on_plateau"},
     "stream": {"data": Stream(), "max_steps": 15},
     "workers": {"dataloader_num_workers": 1},
