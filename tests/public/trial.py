@@ -20,9 +20,10 @@ from seamark._base.ladder import FALLS_BACK
 from seamark._verifying.digests import digests_of
 from seamark._verifying.output_files import contents_of
 from support.curves import curves_in
+from support.wandb_server import QUIET_WANDB
 
 STOPPED, LONGEST_RUN = 143, 900
-OFFLINE = {"YOLO_OFFLINE": "true", "YOLO_AUTOINSTALL": "false", "HF_HUB_OFFLINE": "1", "WANDB_ERROR_REPORTING": "false"}
+OFFLINE = {"YOLO_OFFLINE": "true", "YOLO_AUTOINSTALL": "false", "HF_HUB_OFFLINE": "1"} | QUIET_WANDB
 DOWNLOADS = ("YOLO_CONFIG_DIR", "KERAS_HOME", "PYSTOW_HOME", "NLTK_DATA")
 """The variables that tell packages where their downloads are."""
 OF_A_START = re.compile(r"\d[-_\d]{9,}(\.\d+)?|\d\d-\d\d-\d\d")
