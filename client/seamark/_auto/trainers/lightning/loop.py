@@ -53,6 +53,7 @@ NEEDED = (
     "fit_loop._data_fetcher",
     "fit_loop.epoch_loop.val_loop._seen_batches_per_dataloader",
     "_checkpoint_connector._restore_modules_and_callbacks",
+    "_accelerator_connector",
     "_signal_connector._original_handlers",
     "_signal_connector.register_signal_handlers",
     *(f"fetcher.{name}" for name in ("fetched", "done")),
