@@ -42,7 +42,7 @@ from seamark._state.trained import Trained, trained_tensors
 from seamark._state.training_state import TrainingState
 from seamark._storage.memory.retention import Vote
 from seamark._torch.group import barrier, gather, own_rank
-from seamark._torch.tensors import is_readable, is_sharded, plain_parts
+from seamark._torch.tensors import is_sharded, plain_parts
 from seamark._worker.connection.notices import blame_host, tell_user
 from seamark._worker.host.host_memory import HostMemory
 
@@ -296,7 +296,10 @@ class StepGuard:
 
         def note(parameter: torch.Tensor) -> None:
             gradient = parameter.grad
-            if gradient is not None and gradient.dtype in REAL_FLOATS and is_readable(gradient):
+            # This runs in each step, and a new gradient has memory, so ``is_readable`` would only add calls.
+            if type(gradient) is not torch.Tensor or gradient.is_nested:
+                return
+            if gradient.dtype in REAL_FLOATS and gradient.layout is torch.strided:
                 newest[:] = [gradient.detach().sum(dtype=torch.float32)]
 
         self._unwatch = unwatch = weakref.finalize(self, weight.register_post_accumulate_grad_hook(note).remove)
