@@ -1,7 +1,7 @@
 """What a snapshot keeps of a W&B run, so that a resume can send the server what it lacks. This module is pure.
 
-W&B uploads its rows every 15 s, keeps a row to itself until its step is over, and begins the minimum of a metric anew
-in each process. All values are JSON texts, as in W&B's own messages.
+W&B uploads its rows every 15 s, buffers a row until its step is over, and resets the minimum of a metric in each new
+process. All values are JSON texts, as in W&B's own messages.
 """
 
 from __future__ import annotations

@@ -32,7 +32,7 @@ UNCOUNTED_STEPS = (
 AGGREGATES = ("first", "last", "min", "max", "mean")
 
 _feeds: dict[Any, WandbFeed] = {}
-"""Those of the open runs, by W&B's interface to its process."""
+"""The feeds of the open runs, by W&B's interface to its process."""
 _step_patch = contextlib.ExitStack()
 
 
@@ -334,7 +334,7 @@ def _feed_of(interface: Any) -> WandbFeed | None:
 
 
 def _interface_of(run: Any) -> Any:
-    """Returns the run's interface to W&B's process, which older releases keep in a backend."""
+    """Returns the run's interface to W&B's process, which older W&B releases keep in a backend."""
     return getattr(run, "_interface", None) or getattr(getattr(run, "_backend", None), "interface", None)
 
 
