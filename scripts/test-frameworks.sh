@@ -4,7 +4,8 @@
 # newest older Python on this host that its pins allow. Each of these needs a further 7 GB until the script ends.
 #
 #   scripts/test-frameworks.sh                       all sets
-#   scripts/test-frameworks.sh trl oldest            some of them: trl, deepspeed, torchtitan, megatron, torchao, loggers, oldest
+#   scripts/test-frameworks.sh trl oldest            some of them: trl, deepspeed, deepspeed-old, torchtitan, megatron, torchao,
+#                                                    loggers, oldest
 #   scripts/test-frameworks.sh public                the trainings of docs/train/packages.md that install from PyPI
 #   scripts/test-frameworks.sh public:litgpt         one of these
 set -euo pipefail
@@ -27,9 +28,10 @@ install_into_copy_of() { # the environment, the arguments of pip...
             --only-binary numpy,scipy,pandas,pyarrow,tokenizers "${@:2}"
 }
 
+# AT_MOST names the newest Python to try, for packages that a newer one installs but can't import, or can't install at all.
 install() {
     local version environment
-    for version in $(scripts/find-python.sh --versions | sed -n "/^$own_version$/,\$p"); do
+    for version in $(scripts/find-python.sh --versions | sed -n "/^${AT_MOST:-$own_version}$/,\$p"); do
         echo "== installing $* on Python $version"
         environment=.venv
         if [[ $version != "$own_version" ]]; then
@@ -52,7 +54,7 @@ on_gpus() { # how many, the command...
     fi
 }
 
-(($#)) || set -- trl deepspeed torchtitan megatron torchao loggers oldest public
+(($#)) || set -- trl deepspeed deepspeed-old torchtitan megatron torchao loggers oldest public
 for name; do
     echo "== $name"
     case $name in
@@ -75,6 +77,11 @@ for name; do
         on_gpus 2 python -m pytest --long tests/gpu/test_deepspeed_on_gpus.py
         install deepspeed==0.19.5 ninja
         python -m pytest tests/integration/frameworks/test_deepspeed_loops.py -k export
+        ;;
+    deepspeed-old)
+        # This release can't be imported with a newer Python or torch.
+        AT_MOST=3.13 install deepspeed==0.17.6 torch==2.15.0 ninja
+        python -m pytest tests/integration/auto_resume/test_failures.py -k deepspeed
         ;;
     torchtitan)
         install torchtitan==0.3.0
@@ -125,17 +132,19 @@ for name; do
     oldest)
         trainers=(tests/unit/client/auto/trainers/test_auto_resume_{trainer,lightning_trainer}.py)
         # Old releases of Lightning import pkg_resources. Those of the package "lightning" also need a web server.
-        install transformers==4.57.6 pytorch-lightning==2.0.1 'setuptools<81'
-        python -m pip uninstall --quiet --yes kernels peft lightning
-        # NumPy 2 has removed this alias, which is all that would hold Lightning 2.0 at Python 3.12.
-        sed --in-place 's/np\.Inf/np.inf/' "$copy"/lib/*/site-packages/pytorch_lightning/callbacks/*.py
+        # This one uses np.Inf, and the last NumPy that has it ends at Python 3.12.
+        AT_MOST=3.12 install pytorch-lightning==2.0.1 'numpy<2' 'setuptools<81'
+        python -m pip uninstall --quiet --yes lightning transformers
         # With this Lightning, the reference of that test fails without Seamark.
-        python -m pytest "${trainers[@]}" -k "not continues_as_it_began"
-        python -m pytest tests/integration/auto_resume/test_failures.py -k "transformers or lightning"
-        install --no-deps transformers==4.45.2 tokenizers==0.22.2 pytorch-lightning==2.2.5 'huggingface_hub<1' 'setuptools<81'
+        python -m pytest "${trainers[1]}" -k "not continues_as_it_began"
+        python -m pytest tests/integration/auto_resume/test_failures.py -k lightning
+        install transformers==4.57.6
+        python -m pip uninstall --quiet --yes kernels peft
+        python -m pytest "${trainers[0]}"
+        python -m pytest tests/integration/auto_resume/test_failures.py -k transformers
+        # The tokenizers that it pins end at Python 3.13.
+        AT_MOST=3.13 install transformers==4.45.2 pytorch-lightning==2.2.5 'setuptools<81'
         python -m pip uninstall --quiet --yes kernels peft lightning
-        # The tokenizers that it pins have no build for this Python, and the tests only import them.
-        sed --in-place 's/"tokenizers>=[^"]*"/"tokenizers"/' "$copy"/lib/*/site-packages/transformers/dependency_versions_table.py
         # These releases can't load their own checkpoints with torch's present default.
         TORCH_FORCE_NO_WEIGHTS_ONLY_LOAD=1 python -m pytest "${trainers[@]}" -k "not continues_as_it_began"
         install transformers==5.3.0 lightning==2.5.0.post0
@@ -147,7 +156,7 @@ for name; do
             python -m pytest tests/integration/frameworks/test_auto_resume_transformers.py -k change_no_step
         ;;
     *)
-        echo "test-frameworks.sh: no set is called $name: give trl, deepspeed, torchtitan, megatron, torchao, loggers, oldest or public" >&2
+        echo "test-frameworks.sh: no set is called $name: give trl, deepspeed, deepspeed-old, torchtitan, megatron, torchao, loggers, oldest or public" >&2
         exit 2
         ;;
     esac
