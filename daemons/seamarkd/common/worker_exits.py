@@ -25,6 +25,8 @@ TIME_TO_FINISH_FILES = 30.0
 """Maximum number of seconds that a restart waits for a healthy rank to finish writing a checkpoint."""
 STOP_MARGIN = 15.0
 """Seconds that a stop may need for processes that can't be killed."""
+LONGEST_GPU_WAIT = 300.0
+"""Seconds for which a fork server waits until killed ranks have freed their GPUs, as in its ``slow_exits``."""
 
 UNKNOWN_STATUS = -1_000
 """Pseudo-status of a worker whose exit status no fork server or agent could read. No signal has this number."""

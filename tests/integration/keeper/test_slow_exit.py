@@ -1,20 +1,22 @@
-"""A restart waits for the GPU memory of a killed rank. The GPU is a mock: a device file, a lock and a slow close."""
+"""A restart and a job's end wait for a killed rank's GPU, which is a mock: a device file, a lock and a slow close."""
 
 from __future__ import annotations
 
+import contextlib
 import os
 import subprocess
 import sys
 import time
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from seamarkd.agent.keeper.server.cleanup import LEFTOVER_GIVE_UP_SECONDS, STOP_GIVE_UP_SECONDS
-from seamarkd.coordinator.model.cluster import STOP_GRACE
+from seamarkd.coordinator.model.cluster import NODE_SILENT, STOP_GRACE
 from support.checkout import PROGRAMS
 from support.requirements import require
-from support.standalone import standalone, wait_for
+from support.standalone import Run, standalone, wait_for
 
 pytestmark = [pytest.mark.integration, pytest.mark.waits]
 
@@ -51,7 +53,8 @@ elif is_first:
 """
 
 
-def test_no_rank_starts_while_a_stopped_one_keeps_its_gpu_memory(tmp_path: Path) -> None:
+@contextlib.contextmanager
+def job_with_slow_exit(tmp_path: Path, restarts: int) -> Iterator[Run]:
     can_mount = subprocess.run(["unshare", "--mount", "true"], capture_output=True, check=False).returncode == 0
     require(can_mount and os.access("/dev/fuse", os.W_OK), "needs root and /dev/fuse")
     (tmp_path / "dev").mkdir()
@@ -60,14 +63,31 @@ def test_no_rank_starts_while_a_stopped_one_keeps_its_gpu_memory(tmp_path: Path)
     (tmp_path / "script.py").write_text(SCRIPT)
     home = str(tmp_path)
     prefix = ("unshare", "--mount", "sh", "-ec", WITH_GPU, home, "sh", "-ec", DRIVER, home)
-    options = ("--nproc-per-node", "2", "--preload", "none", "--max-restarts", "3")
+    options = ("--nproc-per-node", "2", "--preload", "none", "--max-restarts", str(restarts))
     with standalone(tmp_path, *options, script=tmp_path / "script.py", arguments=(home,), prefix=prefix) as run:
         try:
-            wait_for("the note", lambda: "the restart waits up to 300 s for the GPU memory" in run.text())
-            # Only time tells a restart that waits from one that is about to give up.
-            time.sleep(STOP_GRACE + STOP_GIVE_UP_SECONDS + LEFTOVER_GIVE_UP_SECONDS)
+            yield run
         finally:
             (tmp_path / "unpinned").touch()
+
+
+def test_no_rank_starts_while_a_stopped_one_keeps_its_gpu_memory(tmp_path: Path) -> None:
+    with job_with_slow_exit(tmp_path, restarts=3) as run:
+        wait_for("the note", lambda: "the restart waits up to 300 s for the GPU memory" in run.text())
+        # Only time tells a restart that waits from one that is about to give up.
+        time.sleep(STOP_GRACE + STOP_GIVE_UP_SECONDS + LEFTOVER_GIVE_UP_SECONDS)
+        (tmp_path / "unpinned").touch()
         assert run.finish() == 0, run.text() + run.logs()
         assert len(run.incidents()) == 1, run.text()
+        assert "the GPU memory is free after" in run.text()
+
+
+def test_a_job_does_not_end_while_a_stopped_rank_keeps_its_gpu_memory(tmp_path: Path) -> None:
+    with job_with_slow_exit(tmp_path, restarts=0) as run:
+        wait_for("the note", lambda: "the job's end waits up to 300 s for the GPU memory" in run.text())
+        time.sleep(STOP_GRACE + STOP_GIVE_UP_SECONDS + NODE_SILENT)
+        assert run.process.poll() is None, run.text()
+        (tmp_path / "unpinned").touch()
+        assert run.finish() == 1, run.text() + run.logs()
+        # A job that the coordinator has given up on shows no further notice.
         assert "the GPU memory is free after" in run.text()

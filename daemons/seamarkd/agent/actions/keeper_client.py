@@ -234,7 +234,7 @@ class KeeperClient:
         return (await self.connection.ask(request, REQUEST_TIMEOUT)).message
 
     async def _ask_to_stop(self, request: Message, timeout: float) -> Message:
-        """Returns the last answer to a stop. Each report of the writer's progress starts the ``timeout`` again."""
+        """Returns the last answer to a stop. Each report that it is under way starts the ``timeout`` again."""
         with self.connection.request(request) as answers:
             while True:
                 answer = (await next_answer(answers, request, timeout)).message

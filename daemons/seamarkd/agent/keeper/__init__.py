@@ -18,8 +18,8 @@ descriptor comes with a short packet.
     signal {slot, incarnation, signum, group}       signalled {reached}
     list                                            known {...} + pidfd, progress page; ...; listed {count}
     acknowledge {slot, incarnation}                 acknowledged
-    stop {grace, final, hasty, save}                stopped {left, unsaved}; a final stop waits for the `writer`, and
-                                                    then the keeper ends
+    stop {grace, final, hasty, save}                stopped {left, unsaved}; a final stop waits for the `writer` and for
+                                                    `slow_exits`, which it reports as saving. Then the keeper ends
     writer {env | grace | skip | waiting}           writer; sets its environment, starts it before a stop, ends it, or
                                                     starts and ends it for a job that waits for a host
     writer {unlimited}                              writer; lifts or restores its time limit. Without a limit, each
@@ -30,7 +30,7 @@ descriptor comes with a short packet.
     any                                             error {code, error}
     (not requested)                                 exited {slot, incarnation, status, core, at, ...}; for a failure
                                                     as soon as the script is over, and again if a destructor hangs
-    (not requested)                                 gpu_wait {text}; what a restart waits for (`slow_exits`)
+    (not requested)                                 gpu_wait {text}; what a restart or a stop waits for (`slow_exits`)
     (not requested)                                 superseded {epoch}
     (not requested)                                 error {code: unexpected, error}; the keeper ends after it
 

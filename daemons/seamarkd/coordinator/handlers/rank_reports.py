@@ -20,6 +20,7 @@ from seamark._protocol.messages import (
     SaveReport,
     TrainingReport,
 )
+from seamarkd.common.worker_exits import LONGEST_GPU_WAIT
 from seamarkd.coordinator.handlers.failures import Failures
 from seamarkd.coordinator.handlers.quarantine import Quarantine
 from seamarkd.coordinator.model.cluster import Cluster
@@ -48,6 +49,9 @@ class RankReports:
             case Note() if report.code == GPU_WAIT:
                 # Each restart on each node may bring such notes, which would leave no room for others.
                 job.texts.notice = report.text
+                if job.state == "STOPPING":
+                    # The job keeps its slots meanwhile, because the next one would find their GPUs full.
+                    job.ranks.stop_deadline = max(job.ranks.stop_deadline, now + LONGEST_GPU_WAIT)
                 has_changed = True
             case Note():
                 has_changed = add_note_of_rank(job.texts.notes, job.texts.coded_notes, report)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from seamarkd.agent.keeper.server.slow_exits import GIVE_UP_SECONDS, SlowExits
+from seamarkd.common.worker_exits import LONGEST_GPU_WAIT
 
 
 def news_at(exits: SlowExits, now: float, *pids: int) -> str:
@@ -35,3 +36,13 @@ def test_a_stuck_process_delays_only_one_restart() -> None:
     assert "stuck in the kernel after 300 s (pid 7)" in news_at(exits, GIVE_UP_SECONDS, 7)
     assert news_at(exits, 1000.0, 7, 8) == ""
     assert exits.awaited(1000.0) == [8]
+
+
+def test_the_end_of_a_job_names_a_wait_again_once() -> None:
+    exits = SlowExits()
+    news_at(exits, 0.0, 7)
+    assert news_at(exits, 6.0, 7).startswith("the restart waits")
+    exits.end_job()
+    assert news_at(exits, 7.0, 7).startswith(f"the job's end waits up to {LONGEST_GPU_WAIT:g} s")
+    exits.end_job()
+    assert news_at(exits, 8.0, 7) == ""

@@ -145,8 +145,7 @@ class Keeper:
             self._watch_endings(now)
             self._watch_slow_exits(now, self._unfinished_workers())
             if self._writer.tick(now):
-                for connection, request in self._stop_requests:
-                    connection.send({"type": "saving", "id": request})
+                self._ask_for_time()
             self._run_ready_workers(now)
             signals, self._signals = self._signals, set()
             if signal.SIGHUP in signals:
@@ -212,7 +211,8 @@ class Keeper:
             poll.register(self._listener.sock, select.POLLIN)
         if self._stop is not None:
             # Each check reads all of /proc, and the writer needs the processor more.
-            pauses.append(STOP_CHECK_SECONDS if self._writer.is_awaited else self._stop.pause(now))
+            is_slow = self._writer.is_awaited or self._slow_exits.is_slow
+            pauses.append(STOP_CHECK_SECONDS if is_slow else self._stop.pause(now))
         if self._waiting.blocked:
             pauses.append(LEFTOVER_CHECK_SECONDS)
         if self._records.workers() and has_gpu():
@@ -308,7 +308,7 @@ class Keeper:
 
     def _watch_slow_exits(self, now: float, pids: Iterable[int]) -> None:
         """On a host with GPUs, follows those of these processes that exit, and tells the user if that takes long."""
-        if not has_gpu() or (self._stop is not None and self._stop.final):
+        if not has_gpu():
             return
         # Without a free descriptor, /proc can't be read.
         with contextlib.suppress(OSError):
@@ -497,6 +497,7 @@ class Keeper:
         if final:
             self._writer.begin()
             self._launcher.standbys.end()
+            self._slow_exits.end_job()
         if self._stop is None:
             self._fork_standbys_at = None
             # The stop ends all workers and their leftovers, so none of them waits any more.
@@ -548,7 +549,10 @@ class Keeper:
         is_over = stop.over(now, alive)
         if stop.final and (is_over or not alive.workers):
             self._writer.finish(now)
-        if not is_over or (stop.final and self._writer.is_awaited):
+        holds_gpu = is_over and stop.final and bool(self._slow_exits.awaited(now))
+        if holds_gpu:
+            self._ask_for_time()
+        if not is_over or holds_gpu or (stop.final and self._writer.is_awaited):
             send_signals(stop.signals(now, alive))
             return False
         unkillable = alive.pids(stores=stop.final) + sorted(self._writer.pids if stop.final else ())
@@ -562,6 +566,11 @@ class Keeper:
         self._stop_requests.clear()
         self._stop = None
         return stop.final
+
+    def _ask_for_time(self) -> None:
+        """Starts the agent's time limit for the stop again."""
+        for connection, request in self._stop_requests:
+            connection.send({"type": "saving", "id": request})
 
     def _descendants(self) -> dict[int, int] | None:
         """Return the descendants for `Alive.all`, or only the recorded processes if /proc can't be scanned."""

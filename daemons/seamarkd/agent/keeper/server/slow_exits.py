@@ -20,18 +20,30 @@ class SlowExits:
         self._since: dict[int, float] = {}
         self._told_of: float | None = None
         """When the wait began of which the user knows."""
+        self._job_ends = False
 
     @property
     def pids(self) -> Collection[int]:
         """The processes of the last `update`."""
         return self._since.keys()
 
+    @property
+    def is_slow(self) -> bool:
+        """Whether a wait is under way of which the user knows."""
+        return self._told_of is not None
+
+    def end_job(self) -> None:
+        """Records that the job's end waits from now on, so that the next job finds its GPUs free."""
+        if not self._job_ends:
+            self._job_ends = True
+            self._told_of = None
+
     def update(self, now: float, exiting: Collection[int]) -> None:
         """Records which processes still exit."""
         self._since = {pid: self._since.get(pid, now) for pid in exiting}
 
     def awaited(self, now: float) -> list[int]:
-        """The processes for which a new worker has to wait. One that is stuck delays only one restart."""
+        """The processes for which a new worker or the job's end waits. One that is stuck delays only one restart."""
         return sorted(pid for pid, since in self._since.items() if now - since < GIVE_UP_SECONDS)
 
     def news(self, now: float) -> str:
@@ -42,8 +54,9 @@ class SlowExits:
             if now - began < TOLD_AFTER_SECONDS:
                 return ""
             self._told_of = began
+            waiter = "the job's end" if self._job_ends else "the restart"
             return (
-                f"the restart waits up to {GIVE_UP_SECONDS:g} s for the GPU memory of ended ranks, which the kernel "
+                f"{waiter} waits up to {GIVE_UP_SECONDS:g} s for the GPU memory of ended ranks, which the kernel "
                 f"still frees ({_named(awaited)})"
             )
         if awaited:
