@@ -10,6 +10,7 @@ from pathlib import Path
 import psutil
 
 from seamark._base.cgroups import CGROUPS, OWN_CGROUP, hierarchies
+from seamark._base.slurm_memory import polled_limit
 
 LIMITS = {1: ("memory.limit_in_bytes",), 2: ("memory.max", "memory.high")}
 """The files with a cgroup's limits, by its version. Beyond ``memory.high``, the kernel throttles its processes."""
@@ -32,6 +33,7 @@ def _limits(cgroups: Path, own: Path) -> Iterator[tuple[int, int]]:
     """Yields each limit on this process's memory, and the bytes that are free below it."""
     host = psutil.virtual_memory()
     yield host.total, host.available
+    yield from polled_limit()
     cgroup = own.read_text() if own.exists() else ""
     for version, directories in hierarchies("memory", cgroup, cgroups):
         for directory, limit_file in itertools.product(directories, LIMITS[version]):
