@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import dataclasses
 import enum
+import functools
 import math
 import os
 import pickle
@@ -277,6 +278,7 @@ def test_paged_state_stays_paged():
 class DelayedScaling:
     __module__ = RECIPES
     margin: int = 0
+    amax_compute_algo: object = "max"
 
 
 class Fp8Layer(nn.Module):
@@ -292,16 +294,44 @@ def pickled(value):
     return torch.frombuffer(bytearray(pickle.dumps(value)), dtype=torch.uint8)
 
 
-def test_a_pickle_of_tensors_and_a_recipe_is_trusted_for_one_call(monkeypatch):
+@pytest.fixture
+def layer(monkeypatch):
     for name in ("transformer_engine", "transformer_engine.common", RECIPES):
         monkeypatch.setitem(sys.modules, name, types.ModuleType(name))
     sys.modules[RECIPES].DelayedScaling = DelayedScaling
-    layer = Fp8Layer()
+    return Fp8Layer()
+
+
+class Call:
+    def __init__(self, function, *arguments):
+        self.call = function, arguments
+
+    def __reduce__(self):
+        return self.call
+
+
+def test_a_pickle_of_tensors_and_a_recipe_is_trusted_for_one_call(layer):
     load_extra_state(layer, pickled({"recipe": DelayedScaling(2), "scale_fwd": torch.arange(3.0)}))
     assert (layer.loaded["recipe"], layer.loaded["scale_fwd"].tolist()) == (DelayedScaling(2), [0, 1, 2])
     assert TRUST not in os.environ
 
 
-def test_a_pickle_that_names_a_function_is_not_trusted():
+@pytest.mark.parametrize(
+    ("saved", "loaded"), [(pickled, pickled), (math.sqrt, math.sqrt), (functools.partial(max, key=abs), "max")]
+)
+def test_a_recipe_with_a_function_of_its_own_is_loaded(layer, saved, loaded):
+    load_extra_state(layer, pickled({"recipe": DelayedScaling(2, saved)}))
+    assert layer.loaded["recipe"] == DelayedScaling(2, loaded)
+
+
+def test_nothing_that_a_recipe_names_is_called(layer, tmp_path):
+    call = Call(os.mkdir, str(tmp_path / "made"))
+    load_extra_state(layer, pickled({"recipe": DelayedScaling(2, call)}))
+    with pytest.raises(RuntimeError, match=r"the pickle names posix\.mkdir"):
+        load_extra_state(layer, pickled({"recipe": DelayedScaling(call)}))
+    assert not (tmp_path / "made").exists()
+
+
+def test_a_pickle_with_a_function_outside_of_a_recipe_is_not_trusted():
     with pytest.raises(RuntimeError, match=rf"set {TRUST}=1 \(the pickle names math.sqrt"):
         load_extra_state(Fp8Layer(), pickled({"amax_compute_algo": math.sqrt}))
