@@ -57,6 +57,8 @@ def after_update(optimizer, *_):
         return
     weights = [weight for group in optimizer.param_groups for weight in group["params"]]
     states = [value for entry in optimizer.state.values() for value in entry.values() if torch.is_tensor(value)]
+    # The CPU must not read paged state. The next weights show it.
+    states = [value for value in states if not hasattr(value, "is_paged")]
     tensors = (part.detach().cpu().contiguous() for tensor in weights + states for part in inner_tensors(tensor))
     digest = hashlib.sha256(b"".join(tensor.reshape(-1).view(torch.uint8).numpy().tobytes() for tensor in tensors))
     seen.add(digest.hexdigest())

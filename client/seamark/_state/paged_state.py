@@ -13,6 +13,7 @@ import torch
 
 from seamark._state.in_place import can_take
 from seamark._state.state_dicts import has_torch_format
+from seamark._state.subclasses import load_parts
 
 
 @contextlib.contextmanager
@@ -56,7 +57,8 @@ def _fill(
     rest = {}
     for key, value in saved.items():
         if can_take(paged.get(key), value):
-            filled[key] = paged[key].copy_(value)
+            load_parts(paged[key], {"": value})
+            filled[key] = paged[key]
         else:
             # Newer releases keep the tensors in an inner dict.
             rest[key] = _fill(paged, value, filled) if isinstance(value, dict) else value

@@ -12,7 +12,7 @@ import torch
 from torch import nn
 
 from seamark._state.subclasses import packed_wrapper
-from seamark._torch.tensors import is_sharded, is_wrapper, local, unsharded
+from seamark._torch.tensors import PAGED_FOR, is_sharded, is_wrapper, local, paged_on_gpu, unsharded
 
 _UNCHANGED = frozenset({int, float, str, bool, type(None), torch.Tensor})
 """The most common types that `to_builtin` returns as they are."""
@@ -21,7 +21,7 @@ _UNCHANGED = frozenset({int, float, str, bool, type(None), torch.Tensor})
 def to_builtin(state: Any) -> Any:
     """Returns ``state`` with local tensors for sharded ones, with packed wrappers, and built-in numbers and dicts."""
     if type(state) in _UNCHANGED:
-        return state
+        return paged_on_gpu(state) if hasattr(state, PAGED_FOR) else state
     if isinstance(state, dict):
         return {key: to_builtin(value) for key, value in state.items()}
     if isinstance(state, list | tuple):

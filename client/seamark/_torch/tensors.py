@@ -20,6 +20,8 @@ OPERATORS = torch._C._VariableFunctions
 """The namespace of torch's built-in functions on tensors, such as ``torch.cos``."""
 PART = ".."
 """Precedes the name of an inner tensor in a key. No name of a parameter or a buffer contains it."""
+PAGED_FOR = "page_deviceid"
+"""The attribute with a GPU's index that bitsandbytes gives a CPU tensor in CUDA's managed memory."""
 _PLAIN = (torch.Tensor, torch.nn.Parameter)
 
 
@@ -65,10 +67,24 @@ def parts_of(tensor: Any) -> dict[str, torch.Tensor]:
     """
     own = getattr(tensor, "_local_tensor", tensor)
     if type(own) in _PLAIN or not is_wrapper(own):
-        return {"": own.data}
+        return {"": paged_on_gpu(own) if hasattr(own, PAGED_FOR) else own.data}
     (suffix, first), *others = _innermost(own).items()
     is_alike = (first.shape, first.dtype) == (own.shape, own.dtype)
     return {"" if is_alike else suffix: first, **dict(others)}
+
+
+def paged_on_gpu(tensor: torch.Tensor) -> torch.Tensor:
+    """The memory of a tensor with `PAGED_FOR`, as a tensor on that GPU.
+
+    Reading it on the CPU would move its pages there and back. Under WSL 2, that is a segfault while any kernel runs.
+    """
+    if not torch.cuda.is_initialized():
+        return tensor
+    device = torch.device("cuda", getattr(tensor, PAGED_FOR))
+    memory = tensor.untyped_storage()
+    on_device = torch._C._construct_storage_from_data_pointer(memory.data_ptr(), device, memory.nbytes())
+    view = torch.empty(0, dtype=tensor.dtype, device=device)
+    return view.set_(on_device, tensor.storage_offset(), tensor.shape, tensor.stride())
 
 
 def _innermost(tensor: Any) -> dict[str, torch.Tensor]:
