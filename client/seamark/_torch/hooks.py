@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import inspect
 import sys
 import weakref
 from collections.abc import Callable
@@ -161,6 +162,15 @@ def call_own_pre_hooks(optimizer: Any) -> None:
 def skip_frames_of(function: Callable[..., Any]) -> None:
     """Keeps the compiler out of this function, but not out of those that it calls. Faster than `never_compiled`."""
     torch._dynamo.eval_frame.skip_code(function.__code__)
+
+
+def keep_step_compiled(optimizer: Any) -> None:
+    """Has the compiler take an optimizer's ``step``, although a hook has broken the graph before it.
+
+    The step then is a frame of its own, which the compiler would skip if it names neither torch nor a tensor.
+    """
+    if code := getattr(inspect.unwrap(type(optimizer).step), "__code__", None):
+        torch._dynamo.convert_frame.always_optimize_code_objects[code] = True
 
 
 def is_autograd_compiled() -> bool:

@@ -10,7 +10,14 @@ from typing import Any
 from torch.compiler import is_compiling
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
-from seamark._torch.hooks import StepArguments, after_closure, call_own_pre_hooks, compiler_callback, never_compiled
+from seamark._torch.hooks import (
+    StepArguments,
+    after_closure,
+    call_own_pre_hooks,
+    compiler_callback,
+    keep_step_compiled,
+    never_compiled,
+)
 from seamark._torch.whole_graphs import UncompiledHook
 from seamark._worker.activity.steps import STEPS
 
@@ -32,7 +39,7 @@ class Updates:
         self._listeners: list[Listener] = []
         self._before_writes: list[weakref.WeakMethod[Callable[[Any], object]]] = []
         self._is_installed = self._breaks_graphs = False
-        self._outside_compiler = UncompiledHook(lambda *given: self._before_step(*given))
+        self._outside_compiler = UncompiledHook(lambda *given: self._before_compiled_step(*given))
 
     def install(self, *, in_compiled_code: bool) -> None:
         """Registers the hook once. With ``in_compiled_code``, it also sees compiled steps (`UncompiledHook`)."""
@@ -76,6 +83,10 @@ class Updates:
         """
         self._before_step(optimizer, (optimizer,), {})
         call_own_pre_hooks(optimizer)
+
+    def _before_compiled_step(self, optimizer: Any, *given: Any) -> StepArguments | None:
+        keep_step_compiled(optimizer)
+        return self._before_step(optimizer, *given)
 
     def _before_step(self, optimizer: Any, arguments: tuple[Any, ...], named: dict[str, Any]) -> StepArguments | None:
         # A counter in compiled code would have it compiled again for each step.

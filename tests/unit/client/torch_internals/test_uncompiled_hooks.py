@@ -8,6 +8,7 @@ from torch._dynamo.testing import CompileCounter
 
 from seamark._torch.hooks import before_each_update
 from seamark._torch.whole_graphs import UncompiledHook
+from seamark._worker.activity.updates import UPDATES
 
 
 class Descent(torch.optim.Optimizer):
@@ -45,6 +46,18 @@ def test_hooks_run_around_each_step_and_nothing_is_compiled_again(fullgraph):
     step()
     assert seen == [0, -1, -1, -2, -2, -3]
     assert counter.frame_count == compiled
+
+
+def test_a_step_that_names_no_tensor_stays_compiled_behind_the_hook():
+    UPDATES.install(in_compiled_code=True)
+    optimizer = Descent()
+    counter = CompileCounter()
+    before = UPDATES.count
+    step = torch.compile(optimizer.step, backend=counter)
+    step()
+    step()
+    assert (UPDATES.count - before, optimizer.weight.item()) == (2, -2)
+    assert counter.frame_count == 1
 
 
 def test_an_update_in_a_whole_graph_can_be_skipped():
