@@ -1,4 +1,4 @@
-"""An unchanged script of transformers has the bits of torchrun with ``--auto-resume`` on GPUs, also with FSDP2."""
+"""An unchanged script of transformers has the bits of torchrun with ``--auto-resume`` on GPUs, also with FSDP."""
 
 from __future__ import annotations
 
@@ -19,13 +19,15 @@ from support.verifying import verify
 
 pytestmark = [pytest.mark.gpus(2), pytest.mark.timeout(900), pytest.mark.proof]
 
+SHARDED = ["fsdp", "fsdp1"]
+
 
 @pytest.fixture(autouse=True)
 def _deterministic_cublas(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("CUBLAS_WORKSPACE_CONFIG", ":4096:8")
 
 
-@pytest.mark.parametrize("kind", size(["fsdp"], ["fsdp", "peft", "fsdp peft", "fp16"]))
+@pytest.mark.parametrize("kind", size(SHARDED, [*SHARDED, "peft", "fsdp peft", "fsdp1 peft fp16", "fp16"]))
 def test_faults_change_no_step_no_log_and_no_checkpoint(home: Path, kind: str) -> None:
     if "peft" in kind:
         pytest.importorskip("peft")
@@ -33,7 +35,7 @@ def test_faults_change_no_step_no_log_and_no_checkpoint(home: Path, kind: str) -
     terminal = train_with_faults(home, FAULTS, command, *PRELOAD)
     check_same_training(home / "out", train_plainly(home / "plain", command))
     assert (terminal.count("note:"), terminal.count("Not restored")) == (1, 0), terminal
-    assert ("FSDP2" in terminal) == ("fsdp" in kind)
+    assert ("FSDP1" in terminal, "FSDP2" in terminal) == ("fsdp1" in kind.split(), "fsdp" in kind.split())
 
 
 @pytest.mark.parametrize("kind", size([], ["fsdp"]))

@@ -1,4 +1,4 @@
-"""A language model with transformers' Trainer: with_transformers.py [fsdp] [peft] [fp16] [zero1 | zero2 | zero3]
+"""A language model with transformers' Trainer: with_transformers.py [fsdp | fsdp1] [peft] [fp16]
 
 It knows nothing of Seamark. An epoch has 6 steps, of which the last one is shorter.
 """
@@ -25,6 +25,8 @@ if on_gpu:
     # Without this, FSDP2 of torch 2.14 now and then computes with wrong weights: see docs/train/gpu.md.
     torch.accelerator.current_stream = torch.cuda.current_stream
 options = {"fsdp": True, "fsdp_config": {"version": 2}} if "fsdp" in sys.argv else {}
+if "fsdp1" in sys.argv:
+    options = {"fsdp": "full_shard auto_wrap", "fsdp_config": {"version": 1}}
 arguments = TrainingArguments(
     "trained",
     use_cpu=not on_gpu,

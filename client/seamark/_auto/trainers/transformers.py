@@ -44,6 +44,7 @@ from seamark._base.urls import is_url
 from seamark._state.first_weights import TOP
 from seamark._state.loaders.samples import rescaled
 from seamark._state.stateful import Value
+from seamark._torch.fsdp1 import FlatParameters
 from seamark._torch.group import of_rank
 from seamark._worker.connection.notices import tell_user
 
@@ -141,11 +142,9 @@ def why_not(trainer: Trainer, *, is_trial: bool = False) -> str:
     """Why this trainer can't have snapshots; empty if it can."""
     if misfit := _misfit(trainer):
         return f"it uses {misfit}"
-    fsdp = getattr(trainer.accelerator.state, "fsdp_plugin", None) if trainer.is_fsdp_enabled else None
     reasons = {
         "the trials of a hyperparameter search differ from run to run": is_trial,
         "auto_find_batch_size may choose another size after a failure": trainer.args.auto_find_batch_size,
-        "it uses FSDP1: set fsdp_config={'version': 2}": fsdp and getattr(fsdp, "fsdp_version", 1) == 1,
         f"it runs on {trainer.args.device.type}": trainer.args.device.type not in ("cpu", "cuda"),
     }
     return next((reason for reason, holds in reasons.items() if holds), "")
@@ -554,12 +553,14 @@ class TrainerLoop(TrainerCallback):  # type: ignore[misc]
         trained |= {
             id(weight) for group in trainer.optimizer.param_groups for weight in group["params"] if not adapters
         }
-        return [weight for weight in weights if id(weight) not in trained]
+        # A weight of FSDP1 is at times a shard and at times whole, so a new process could not compare it.
+        kept = trained | FlatParameters([trainer.model, *models]).ids()
+        return [weight for weight in weights if id(weight) not in kept]
 
     def _name(self) -> str:
         trainer = self._trainer
         kinds = {
-            "FSDP2": trainer.is_fsdp_enabled,
+            "FSDP1" if FlatParameters([trainer.model]) else "FSDP2": trainer.is_fsdp_enabled,
             "DDP": isinstance(trainer.model_wrapped, torch.nn.parallel.DistributedDataParallel),
             "PEFT": hasattr(trainer.model, "peft_config"),
         }
