@@ -53,6 +53,8 @@ def whole_weights(model):
 
 
 deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False  # it would need a compiler
+# DeepSpeed's loader has workers. With another method, each would run this whole script.
+torch.multiprocessing.set_start_method("fork", force=True)
 deepspeed.init_distributed("nccl" if torch.cuda.is_available() else "gloo")
 torch.manual_seed(0)
 rows, model = torch.randn(14 * dist.get_world_size(), 5), make_model()

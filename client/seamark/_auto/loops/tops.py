@@ -14,7 +14,7 @@ from seamark._auto.loops.rewriting import Site
 from seamark._base.ladder import Obstacle, Rung
 from seamark._state.known_losses import note_obstacle
 from seamark._state.variables import scopes
-from seamark._state.variables.kinds import attributes_of
+from seamark._state.variables.kinds import attributes_of, restarts_at_iter
 from seamark._state.variables.reach import Readings
 from seamark._state.variables.variables import Omitted, Variables
 
@@ -32,7 +32,9 @@ def check_top(site: Site, inner: Iterable[Site], variables: Variables, omitted: 
     reach = Readings(lambda file, line: not any(file == own and line in lines for own, lines in steps))
     for code, present, lines in scopes.code_since(site.file, site.lines):
         reach.add(code, present, lines)
-    names = [name for number, name in variables.named(omitted).items() if number in reach.read]
+    # Any other way to take the items of such a loader begins a new pass.
+    read = {number for number, thing in reach.read.items() if reach.calls_next or not restarts_at_iter(thing)}
+    names = [name for number, name in variables.named(omitted).items() if number in read]
     names += _optimizers_in(reach)
     if names:
         cause = f"{min(names)} as it was at the top of the loop at {site}"

@@ -32,6 +32,25 @@ def live_names(code: CodeType, offset: int) -> frozenset[str]:
 
 
 @functools.cache
+def bypassed_lines(code: CodeType, offset: int, first: int) -> frozenset[int]:
+    """Returns the lines on no way from line ``first`` to ``offset``, such as those in another branch of an ``if``."""
+    instructions = list(dis.get_instructions(code))
+    lines = [each.positions and each.positions.lineno for each in instructions]
+    preceding: list[list[int]] = [[] for _ in instructions]
+    for index, others in enumerate(_following(code, instructions, may_swallow=True)):
+        for other in others:
+            preceding[other].append(index)
+    todo = [bisect.bisect_right([each.offset for each in instructions], offset) - 1]
+    passed = set[int]()
+    while todo:
+        index = todo.pop()
+        if index not in passed and (lines[index] or first) >= first:
+            passed.add(index)
+            todo += preceding[index]
+    return frozenset(filter(None, lines)) - {lines[index] for index in passed}
+
+
+@functools.cache
 def globals_of(code: CodeType) -> frozenset[str]:
     """The global variables that a function, or one inside of it, reads or sets."""
     own = (each.argval for each in dis.get_instructions(code) if "_GLOBAL" in each.opname)
@@ -51,7 +70,8 @@ def names_in(code: CodeType) -> frozenset[str]:
 def _analysis(code: CodeType) -> tuple[list[dis.Instruction], list[list[int]], list[frozenset[str]]]:
     """The instructions, and for each: those that may follow it, and the names that are live before it."""
     instructions = list(dis.get_instructions(code))
-    following = _following(code, instructions)
+    # If a "with" could swallow an exception, nothing that its block assigns would count as assigned.
+    following = _following(code, instructions, may_swallow=False)
     uses = [_uses(each, code) for each in instructions]
     live: list[frozenset[str]] = [frozenset()] * len(instructions)
     has_changed = True
@@ -67,16 +87,15 @@ def _analysis(code: CodeType) -> tuple[list[dis.Instruction], list[list[int]], l
     return instructions, following, live
 
 
-def _following(code: CodeType, instructions: list[dis.Instruction]) -> list[list[int]]:
+def _following(code: CodeType, instructions: list[dis.Instruction], *, may_swallow: bool) -> list[list[int]]:
     offsets = [each.offset for each in instructions]
     following: list[list[int]] = []
     for index, each in enumerate(instructions):
         goes_on = not each.opname.startswith(NEVER_GOING_ON) and index + 1 < len(instructions)
-        # If a "with" could swallow an exception, nothing that its block assigns would count as assigned.
         is_after_with = any(
             earlier.opname == "WITH_EXCEPT_START" for earlier in instructions[max(index - 2, 0) : index]
         )
-        jumps = each.opcode in dis.hasjrel and not is_after_with
+        jumps = each.opcode in dis.hasjrel and (may_swallow or not is_after_with)
         targets = [bisect.bisect_left(offsets, each.argval)] if jumps else []
         following.append([index + 1, *targets] if goes_on else targets)
     for entry in dis.Bytecode(code).exception_entries:  # type: ignore[attr-defined]

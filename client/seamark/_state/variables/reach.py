@@ -12,7 +12,7 @@ import dis
 import functools
 import inspect
 import itertools
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Container, Iterator, Mapping
 from types import CodeType, FunctionType, MemberDescriptorType, MethodType
 from typing import Any, NamedTuple
 
@@ -33,6 +33,8 @@ ONLY_WRITING = frozenset({"append", "extend", "clear", "fill", "fill_", "zero_",
 """The methods of containers, arrays and generators that tell their caller nothing."""
 IMPLICIT = ("__call__", "forward", "__getitem__", "__next__")
 """The methods that code may run without naming them."""
+NOT_ENTERED = ("torch", "deepspeed")
+"""The packages whose methods look at everything, as when a scheduler finds its optimizer or an engine is saved."""
 
 Step = str | tuple[Any]
 """The name of an attribute, or a constant subscript in a tuple."""
@@ -56,6 +58,7 @@ class Readings:
         read: the objects on its chains, by id.
         methods: the object and the name of each method that it names.
         loose: the steps of the chains whose start is not known.
+        calls_next: whether it names ``next`` or ``__next__``.
     """
 
     def __init__(self, has_line: HasLine) -> None:
@@ -63,11 +66,12 @@ class Readings:
         self.read: dict[int, Any] = {}
         self.methods: list[tuple[Any, Step]] = []
         self.loose: set[tuple[Step, ...]] = set()
+        self.calls_next = False
         self._passed: set[int] = set()
         self._entered: set[tuple[int, int]] = set()
         self._todo: list[tuple[Any, tuple[Step, ...]]] = []
 
-    def add(self, code: CodeType, variables: Mapping[str, Any], lines: range) -> None:
+    def add(self, code: CodeType, variables: Mapping[str, Any], lines: Container[int]) -> None:
         """Adds the ``lines`` of a running function, whose local and global variables are in ``variables``."""
         self._add_code(code, variables, lines, is_users=True)
         for _ in range(MOST_STEPS):
@@ -75,7 +79,9 @@ class Readings:
                 break
             self._follow(*self._todo.pop())
 
-    def _add_code(self, code: CodeType, variables: Mapping[str, Any], lines: range | None, *, is_users: bool) -> None:
+    def _add_code(
+        self, code: CodeType, variables: Mapping[str, Any], lines: Container[int] | None, *, is_users: bool
+    ) -> None:
         stored: set[tuple[str, tuple[Step, ...]]] = set()
         for line, variable, steps, is_store in chains_in(code):
             if (lines is not None and line not in lines) or not self._has_line(code.co_filename, line):
@@ -83,6 +89,7 @@ class Readings:
             if is_store:
                 stored.add((variable, steps))
                 continue
+            self.calls_next |= variable == "next" or "__next__" in steps
             # What the code has assigned before is not the value that the variable has now.
             own = next((count for count in range(len(steps) + 1) if (variable, steps[:count]) in stored), None)
             if own is None and variable in variables:
@@ -141,8 +148,7 @@ class Readings:
         code = function.__code__
         is_users = is_users_function(function)
         variables = _variables_of(function) if is_users else {}
-        # The methods of torch look at everything, as when a scheduler finds its optimizer.
-        if owner is not MISSING and code.co_argcount and package_of(code.co_filename) != "torch":
+        if owner is not MISSING and code.co_argcount and package_of(code.co_filename) not in NOT_ENTERED:
             variables[code.co_varnames[0]] = owner
         if is_users or variables:
             self._add_code(code, variables, None, is_users=is_users)

@@ -129,14 +129,15 @@ def assign_locals(frame: FrameType, values: Mapping[str, Any]) -> None:
     _release(frame, variables)
 
 
-def code_since(file: str, loop: range) -> list[tuple[CodeType, Variables, range]]:
+def code_since(file: str, loop: range) -> list[tuple[CodeType, Variables, set[int]]]:
     """Returns the code, the variables and the passed lines of each running function, from the body of a loop on."""
-    found: list[tuple[CodeType, Variables, range]] = []
+    found: list[tuple[CodeType, Variables, set[int]]] = []
     for _, frame in _frames():
         code, variables = frame.f_code, frame.f_locals
         if found or (code.co_filename == file and frame.f_lineno in loop):
             first = code.co_firstlineno if found else loop.start + 1
-            found.append((code, {**frame.f_globals, **variables}, range(first, frame.f_lineno)))
+            lines = set(range(first, frame.f_lineno)) - liveness.bypassed_lines(code, frame.f_lasti, first)
+            found.append((code, {**frame.f_globals, **variables}, lines))
         _release(frame, variables)
     return found
 

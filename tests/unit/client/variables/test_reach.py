@@ -1,11 +1,14 @@
 """Which objects the code before an inner loop may read."""
 
 import functools
+import sys
+from contextlib import suppress
 from types import SimpleNamespace
 
 import pytest
 import torch
 
+from seamark._state.variables.liveness import bypassed_lines
 from seamark._state.variables.reach import Readings
 
 
@@ -113,5 +116,40 @@ def test_other_code_does_not_count(source):
     assert not reads(source)
 
 
+@pytest.mark.parametrize(
+    ("source", "calls_next"),
+    [("next(batches)", True), ("batches.__next__()", True), ("take()", True), ("batches = iter(loader)", False)],
+)
+def test_a_call_of_next_is_found(source, calls_next):
+    reach = Readings(lambda file, line: True)
+    reach.add(compile(source, "train.py", "exec"), {"take": lambda: next(iter([1]))}, range(1, 9))
+    assert reach.calls_next == calls_next
+
+
 def test_the_lines_of_a_training_loop_do_not_count_in_a_function_either():
     assert not reads("report(plain)", lambda file, line: file != __file__)
+
+
+@pytest.mark.parametrize(
+    ("top", "counts"),
+    [
+        ("if not epoch:\n  read()\nelse:\n  here()", False),
+        ("if not epoch:\n  read()\n  continue\nhere()", False),
+        ("match epoch:\n  case 0:\n    read()\n  case _:\n    here()", False),
+        ("if not epoch:\n  read()\nhere()", True),
+        ("for phase in range(2):\n  if not phase:\n    read()\n  else:\n    here()", True),
+        ("try:\n  read()\n  1 / 0\nexcept ZeroDivisionError:\n  here()", True),
+        ("with suppress(ZeroDivisionError):\n  while True:\n    read()\n    1 / 0\nhere()", True),
+        ("def helper():\n  read()\nhere()", True),
+    ],
+)
+def test_a_line_of_an_epoch_counts_only_if_it_leads_to_the_inner_loop(top, counts):
+    lines = ["for epoch in range(2):", *(f"  {line}" for line in top.splitlines())]
+    bypassed = set()
+
+    def here():
+        frame = sys._getframe(1)
+        bypassed.update(bypassed_lines(frame.f_code, frame.f_lasti, 2))
+
+    exec("\n".join(lines), {"here": here, "read": lambda: None, "suppress": suppress})
+    assert {number not in bypassed for number, line in enumerate(lines, 1) if "read" in line} == {counts}
