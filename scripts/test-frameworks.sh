@@ -96,6 +96,7 @@ for name; do
         install torchao bitsandbytes
         python -m pytest tests/unit/client/tracking/test_low_bit_libraries.py
         python -m pytest tests/integration/auto_resume/test_failures.py -k torchao
+        on_gpus 2 python -m pytest tests/gpu/test_low_bit_on_gpus.py
         ;;
     loggers)
         install wandb mlflow-skinny sqlalchemy alembic flask flask-cors optuna pandas typeguard
@@ -142,6 +143,7 @@ for name; do
         python -m pip uninstall --quiet --yes kernels peft
         python -m pytest "${trainers[0]}"
         python -m pytest tests/integration/auto_resume/test_failures.py -k transformers
+        on_gpus 2 python -m pytest tests/gpu/test_auto_resume_on_gpus.py -k fsdp1
         # The tokenizers that it pins end at Python 3.13.
         AT_MOST=3.13 install transformers==4.45.2 pytorch-lightning==2.2.5 'setuptools<81'
         python -m pip uninstall --quiet --yes kernels peft lightning
