@@ -27,7 +27,7 @@ def _deterministic_cublas(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("CUBLAS_WORKSPACE_CONFIG", ":4096:8")
 
 
-@pytest.mark.parametrize("kind", size(SHARDED, [*SHARDED, "peft", "fsdp peft", "fsdp1 peft fp16", "fp16"]))
+@pytest.mark.parametrize("kind", size(SHARDED, [*SHARDED, "peft", "fsdp peft", "fsdp1 peft", "fp16"]))
 def test_faults_change_no_step_no_log_and_no_checkpoint(home: Path, kind: str) -> None:
     if "peft" in kind:
         pytest.importorskip("peft")

@@ -105,7 +105,7 @@ def _unknown_in(value: Any) -> type[_Unknown] | None:
 
 
 def _put_function(recipe: Any, field: str, value: Any) -> None:
-    function = find_loaded(*value.name) if _unknown_in(value) is value else None
+    function = find_loaded(*value.name) if callable(value) else None
     if inspect.isroutine(function):
         vars(recipe)[field] = function
     else:
