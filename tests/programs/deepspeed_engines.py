@@ -12,6 +12,7 @@ from contextlib import nullcontext
 import deepspeed
 import torch
 import torch.distributed as dist
+from deepspeed.ops.adam import DeepSpeedCPUAdam
 from torch import nn
 
 from seamark._auto.adapters.attaching import Unsupported
@@ -113,6 +114,37 @@ def check_export(engine, state):
             assert torch.equal(exported, weight.cpu()), name
 
 
+def compare_powers(trained, *, has_stepped):
+    """DeepSpeedCPUAdam goes on with the same powers of its betas, beside a weight that gets no gradient."""
+
+    def make_optimizer():
+        weights = [nn.Parameter(torch.ones(64)) for _ in range(trained + 1)]
+        optimizer = DeepSpeedCPUAdam(weights, lr=0.5)
+        return weights[:trained], optimizer, deepspeed_engine.powers_of(optimizer)
+
+    def run(weights, optimizer, steps):
+        for step in steps:
+            # As with a schedule of the momentum.
+            optimizer.param_groups[0]["betas"] = (0.9, 0.999) if step < 3 else (0.95, 0.9995)
+            for weight in weights:
+                weight.data.zero_()
+                weight.grad = torch.linspace(-1, step, 64)
+            optimizer.step()
+            yield [weight.tolist() for weight in weights]
+
+    for fault in (1, 4, 5, 20):
+        weights, optimizer, powers = make_optimizer()
+        list(run(weights, optimizer, range(fault)))
+        saved = copy.deepcopy(optimizer.state_dict())
+        course = powers.course
+        expected = list(run(weights, optimizer, range(fault, fault + 3)))
+        if not has_stepped:
+            weights, optimizer, powers = make_optimizer()
+        optimizer.load_state_dict(saved)
+        powers.repeat(*course)
+        assert list(run(weights, optimizer, range(fault, fault + 3))) == expected, (trained, has_stepped, fault)
+
+
 def refusal(action):
     try:
         action()
@@ -131,6 +163,9 @@ if ON_GPU:
 if "offload" in sys.argv:
     compare(2, BF16 if ON_GPU else {}, OFFLOAD)
     compare(3, BF16 if ON_GPU else {}, OFFLOAD | {"offload_param": OFFLOAD["offload_optimizer"]})
+    for trained in (1, 2):
+        compare_powers(trained, has_stepped=False)
+        compare_powers(trained, has_stepped=True)
 
 assert "stage was 3, and is 2 now" in refusal(lambda: tracked(make(2, SCHEDULE)).load(saved, "memory"))
 assert "without ZeRO" in refusal(lambda: tracked(make(0)))

@@ -25,7 +25,7 @@ from seamark._state.schema import FlatPiece
 from seamark._state.stateful import Value
 from seamark._torch.tensors import on_gpu, to_gpu
 
-OLDEST, NEWEST = (0, 17), (0, 20)
+OLDEST, NEWEST = (0, 16), (0, 20)
 """The oldest and newest tested versions of DeepSpeed. Any other is protected too, if its engine has what is needed."""
 
 
@@ -327,7 +327,8 @@ class PowersOfBetas:
 
     def __init__(self, optimizer: Any) -> None:
         self._update = functools.partial(optimizer.ds_opt_adam.adam_update, optimizer.opt_id)
-        self._entries = optimizer.state
+        # Not its state, which load_state_dict() replaces.
+        self._optimizer = weakref.proxy(optimizer)
         self.course: tuple[list[float], int, int] = [], 1, 0
         optimizer.register_step_post_hook(self._follow)
 
@@ -335,9 +336,10 @@ class PowersOfBetas:
         """Rebuilds the powers by replaying the steps from ``first`` to ``last`` on one-element tensors."""
         self.course = list(betas), first, last
         tensors = [torch.zeros(1, dtype=torch.float32, device="cpu") for _ in range(4)]
-        steps = list(range(first, last + 1))
-        if len(self._entries) > 1:
-            # Each tensor has its own call, and some releases go back to pow() when a call repeats a step.
+        # Step 0 makes the C++ object forget the steps that this process has made.
+        steps = [0, *range(first, last + 1)] if betas else []
+        if len(self._optimizer.state) > 1:
+            # Each tensor has its own call, and up to DeepSpeed 0.18, one that repeats a step goes back to pow().
             steps += steps[-1:]
         for step in steps:
             self._update(step, 0.0, *betas, 1.0, 0.0, True, *tensors)
@@ -345,7 +347,10 @@ class PowersOfBetas:
     def _follow(self, optimizer: Any, *_: Any) -> None:
         for group in optimizer.param_groups:
             for master in group["params"]:
-                (betas, first, last), step = self.course, optimizer.state[master].get("step", 0)
+                if master.grad is None:
+                    continue
+                betas, first, last = self.course
+                step = optimizer.state.get(master, {}).get("step", 0)
                 goes_on = betas == list(group["betas"]) and step in (last, last + 1)
                 self.course = list(group["betas"]), first if goes_on else step, step
 
