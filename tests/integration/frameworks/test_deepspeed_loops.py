@@ -13,7 +13,7 @@ from click.testing import CliRunner
 
 from seamarkd.cli.checkpoints import checkpoints
 from support.around_deepspeed import SCRIPT, check_failures, result_in
-from support.unchanged_scripts import train_with_faults
+from support.unchanged_scripts import train_plainly, train_with_faults
 from support.with_deepspeed import needs_deepspeed
 
 pytestmark = [pytest.mark.inprocess, pytest.mark.timeout(900), needs_deepspeed]
@@ -32,6 +32,16 @@ PRELOAD = "numpy,torch,torch._dynamo,torch.utils.cpp_extension,deepspeed,deepspe
 )
 def test_failures_change_no_weight_no_log_and_no_checkpoint(tmp_path: Path, kind: str, ranks: int) -> None:
     check_failures(tmp_path, kind, PRELOAD, ranks=ranks)
+
+
+def test_one_kill_changes_nothing(tmp_path: Path) -> None:
+    """The short check for each older release."""
+    command = [SCRIPT, "zero2"]
+    plain = train_plainly(tmp_path / "plain", command)
+    terminal = train_with_faults(tmp_path, "update:12", command, "--preload", PRELOAD)
+    assert result_in(tmp_path / "out") == result_in(plain), terminal
+    assert "resumed from step" in terminal
+    assert terminal.count("note:") == terminal.count("note: auto-resume is attached") == 1, terminal
 
 
 def test_an_export_merges_the_partitions(tmp_path: Path) -> None:
