@@ -51,13 +51,20 @@ def holders():
                     yield f"{name}.{key}", value
 
 
+def layers(value):
+    """Yields a value, and what another library's wrappers have inside, such as those of pathlib2 around ``os``."""
+    yield value
+    if type(value) is staticmethod or (type(value) is FunctionType and not is_seamarks(value, depth=0)):
+        yield from layers(value.__wrapped__)
+
+
 def unlisted(places):
-    """The attributes that hold Seamark's code, and are neither one of ``places`` nor an alias of one."""
+    """The attributes that hold Seamark's code, and are not one of ``places``, or an alias or a wrapper of one."""
     listed = {id(vars(owner).get(name)) for owner, name in places}
     # A module with instrumented loops has their hooks as a global.
     listed |= {id(vars(holder).get("__seamark__")) for _, holder in holders()}
     found = ((f"{label}.{key}", value) for label, holder in holders() for key, value in list(vars(holder).items()))
-    return sorted(name for name, value in found if id(value) not in listed and is_seamarks(value))
+    return sorted(name for name, value in found if is_seamarks(value) and listed.isdisjoint(map(id, layers(value))))
 
 
 def attempt(function, *arguments):

@@ -50,6 +50,9 @@ def patch_all(patches: Sequence[tuple[Any, str, Callable[..., Any]]]) -> Undo:
         if isinstance(owner, type) and name not in vars(owner):
             # Under the name of the base class, pickle would find the original.
             function.__module__, function.__qualname__ = owner.__module__, f"{owner.__qualname__}.{name}"
+        if is_of_class:
+            # Under the method's own name, dill and cloudpickle would find a bound method, and so copy Seamark's code.
+            function.__qualname__ += ".__func__"
         places = [(owner, name)]
         if isinstance(owner, ModuleType):
             places += _aliases(owner, original)

@@ -161,7 +161,7 @@ class Metadata(TypedDict, total=False):
     taken_at: float
     """The time of the snapshot, which tells the script's earlier files from its later ones."""
     logger_steps: dict[str, int]
-    """The next step of each W&B run and of each metric in MLflow (``_auto/files/logger_steps.py``)."""
+    """The counts of the points in W&B, MLflow, SwanLab and Aim (``_auto/files/logger_steps.py``)."""
     logger_curves: dict[str, bytes]
     """The latest rows and the summary of each W&B run, by its id (``_auto/files/curves.py``)."""
     later_files: list[str]

@@ -229,6 +229,7 @@ def test_mlflows_server_has_one_run_with_each_point_once(trial, tmp_path, script
     if is_asynchronous:
         set_up += "\nos.environ['MLFLOW_ASYNC_LOGGING_BUFFERING_SECONDS'] = '1'; mlflow.config.enable_async_logging()"
     step = "mlflow.log_metric('total', total, 4 * epoch + step); mlflow.log_metrics({'epoch': epoch}, 4 * epoch + step)"
+    step += "; mlflow.log_metric('stepless', 4 * epoch + step); mlflow.log_metric('by epoch', step, epoch)"
     # The kill comes between a point and the next snapshot.
     step += "; (epoch, step) == (1, 2) and 'NODE_FAILS' in os.environ and os.kill(os.getpid(), 9)"
     write(script, set_up, step=step, end="mlflow.flush_async_logging()")
@@ -238,7 +239,9 @@ def test_mlflows_server_has_one_run_with_each_point_once(trial, tmp_path, script
     (run,) = client.search_runs([experiment])
     histories = {key: client.get_metric_history(run.info.run_id, key) for key in run.data.metrics}
     steps = {key: sorted(point.step for point in points) for key, points in histories.items()}
-    assert steps == {"size": [0], "total": [*range(12)], "epoch": [*range(12)]}
+    expected = {"size": [0], "total": [*range(12)], "epoch": [*range(12)]}
+    assert steps == expected | {"stepless": [0] * 12, "by epoch": sorted([0, 1, 2] * 4)}
+    assert sorted(point.value for point in histories["stepless"]) == [*range(12)]
     assert run.info.status == "FINISHED"
 
 

@@ -5,7 +5,7 @@ import shutil
 import pytest
 
 from support.trials import KILLED, SCRIPTS, read
-from support.wandb_server import wandb_server
+from support.wandb_server import StoredRun, wandb_server
 
 pytestmark = pytest.mark.timeout(400)
 
@@ -38,6 +38,10 @@ for epoch in range(3):
 """
 
 
+def variables_of(server, home):
+    return server.variables | {"HOME": str(home), "TMPDIR": str(home)}
+
+
 @pytest.fixture(scope="module")
 def undisturbed(trial, tmp_path_factory):
     pytest.importorskip("wandb")
@@ -45,7 +49,7 @@ def undisturbed(trial, tmp_path_factory):
     shutil.copy(SCRIPTS / "parts.py", home)
     (home / "train.py").write_text(SCRIPT)
     with wandb_server() as server:
-        assert trial(home, home / "train.py", resumes=False, variables=server.variables | {"HOME": str(home)}) == 0
+        assert trial(home, home / "train.py", resumes=False, variables=variables_of(server, home)) == 0
     (run,) = server.runs.values()
     rows, summary = run.shown()
     assert len(rows) == 17
@@ -65,7 +69,7 @@ def attempt(trial, tmp_path, script, server):
     script.write_text(SCRIPT)
 
     def run(fails="", home=tmp_path / "out", **order):
-        variables = server.variables | {"HOME": str(tmp_path), "NODE_FAILS": fails}
+        variables = variables_of(server, tmp_path) | {"NODE_FAILS": fails}
         return trial(home, script, variables=variables, **order)
 
     return run
@@ -100,3 +104,95 @@ def test_a_new_host_needs_none_of_wandbs_files(undisturbed, attempt, server, tmp
     home = (tmp_path / "out").rename(tmp_path / "moved")
     assert attempt(home=home) == 0, read(home)
     assert [run.shown() for run in server.runs.values()] == [undisturbed]
+
+
+LATE_ANSWERS = """\
+import wandb
+
+def late_step(run, step=wandb.Run.step, missed=iter(range(%d))):
+    if next(missed, None) is not None:
+        raise TimeoutError("no answer")
+    return step.__get__(run)
+
+wandb.Run.step = property(late_step)
+"""
+
+
+@pytest.mark.parametrize(("missed", "is_followed"), [(2, True), (3, False)])
+def test_a_slow_wandb_is_asked_again_and_then_named(
+    undisturbed, attempt, script, server, tmp_path, missed, is_followed
+):
+    script.write_text(LATE_ANSWERS % missed + SCRIPT)
+    server.most_rows = 3
+    assert attempt(kill_at=13) == KILLED
+    server.most_rows = None
+    assert attempt() == 0, read(tmp_path / "out")
+    assert ([run.shown() for run in server.runs.values()] == [undisturbed]) == is_followed
+    assert ("can't follow the points of W&B's run" in read(tmp_path / "out")) != is_followed
+
+
+TRAINERS = {
+    "transformers": """\
+import torch, transformers
+
+class Model(torch.nn.Linear):
+    def forward(self, rows):
+        return {"loss": super().forward(rows).square().mean()}
+
+torch.manual_seed(0)
+rows = [{"rows": row} for row in torch.randn(16, 4)]
+arguments = transformers.TrainingArguments(
+    "trained", use_cpu=True, per_device_train_batch_size=4, logging_steps=1, eval_strategy="epoch",
+    label_names=["rows"], prediction_loss_only=True, disable_tqdm=True, report_to="wandb",
+)
+transformers.Trainer(Model(4, 1), arguments, train_dataset=rows, eval_dataset=rows[:4]).train()
+""",
+    "lightning": """\
+import lightning, torch
+
+class Model(lightning.LightningModule):
+    def __init__(self):
+        super().__init__()
+        self.layer = torch.nn.Linear(4, 1)
+
+    def training_step(self, rows):
+        loss = self.layer(rows).square().mean()
+        self.log("loss", loss, on_epoch=True)
+        return loss
+
+    def validation_step(self, rows):
+        self.log("valid", self.layer(rows).square().mean())
+
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), 0.1)
+
+torch.manual_seed(0)
+loader = torch.utils.data.DataLoader(torch.randn(16, 4), 4)
+logger = lightning.pytorch.loggers.WandbLogger(project="p")
+trainer = lightning.Trainer(accelerator="cpu", max_epochs=3, logger=logger, log_every_n_steps=1)
+trainer.fit(Model(), loader, loader)
+""",
+}
+
+
+def without_times(values):
+    return {key: value for key, value in values.items() if not key.endswith(("runtime", "per_second"))}
+
+
+@pytest.mark.parametrize("trainer", TRAINERS)
+def test_the_server_gets_the_rows_of_an_undisturbed_trainer(attempt, script, server, tmp_path, trainer):
+    pytest.importorskip("wandb")
+    script.write_text(TRAINERS[trainer])
+    assert attempt(home=tmp_path / "plain", resumes=False) == 0, read(tmp_path / "plain")
+    server.most_rows = 3
+    moments = read(tmp_path / "plain", "moments")
+    seventh_backward = [index for index, kind in enumerate(moments, 1) if kind == "b"][6]
+    assert attempt(kill_at=seventh_backward) == KILLED, read(tmp_path / "out")
+    server.most_rows = None
+    assert attempt() == 0, read(tmp_path / "out")
+    assert "resumed from step" in read(tmp_path / "out")
+    plain, resumed = (
+        [*map(without_times, [*rows, summary])] for rows, summary in map(StoredRun.shown, server.runs.values())
+    )
+    assert len(plain) > 12
+    assert resumed == plain

@@ -14,6 +14,7 @@ import os
 import runpy
 import signal
 import sys
+import tempfile
 import threading
 import traceback
 
@@ -57,6 +58,8 @@ def attempt(
     os.chdir(directory)
     os.environ["SEAMARK_MAX_OVERHEAD"] = "auto" if rare else "none"
     os.environ.update({"XDG_CACHE_HOME": f"{directory}/../cache", **(variables or {})})
+    # The import of torch has fixed this before the attempt could set TMPDIR.
+    tempfile.tempdir = None
     if rare:
         pacing.CREDIT = 0.0
     if restarts_freely:

@@ -18,7 +18,7 @@ class LoggerSteps:
     """The steps that the points of this process would have in an undisturbed run.
 
     Attributes:
-        following: the step of the next point, by the id of a W&B run, or by that of an MLflow run and a metric.
+        following: the step of the next point, by the id of a W&B run, or by that of another run and a curve.
         curves: by the id of a W&B run.
         is_continued: whether an earlier attempt has logged points to each of these runs.
         are_restored: whether the run has gone back to earlier steps, so that the logger's own count no longer fits.

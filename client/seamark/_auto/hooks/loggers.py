@@ -14,7 +14,7 @@ from typing import Any
 from seamark._auto.files import spelling
 from seamark._auto.files.classifying import decide
 from seamark._auto.files.policy import Action, Operation
-from seamark._auto.hooks.trackers import mlflow_runs, runs, wandb_rows, wandb_runs
+from seamark._auto.hooks.trackers import mlflow_runs, points, runs, wandb_rows, wandb_runs
 from seamark._auto.phases import REPEATED_CODE, REPLAY
 from seamark._auto.run.script_run import current_run
 from seamark._base.after_import import AfterImport
@@ -34,14 +34,17 @@ def install() -> None:
         "wandb.sdk.wandb_run": wandb_rows.patch_run,
         "wandb.sdk.wandb_setup": wandb_rows.patch_session,
         "wandb.sdk.interface.interface_shared": wandb_rows.patch_interface,
-        **dict.fromkeys(runs.OPENERS, runs.patch_opener),
+        "swanlab": points.patch_swanlab,
+        "aim": points.patch_aim,
         "mlflow.tracking.client": mlflow_runs.patch_client,
         "mlflow.utils.async_logging.async_logging_queue": mlflow_runs.patch_queue,
         "tensorboard.summary.writer.event_file_writer": _patch_tensorboard,
         EVENT_READER: lambda module: after_call(module.EventAccumulator, "__init__", _name_partial_curves),
         "optuna.trial": lambda module: after_call(module.Trial, "__init__", _note_trial),
     }
-    for name, apply in patches.items():
+    hooks = list(patches.items())
+    hooks += [(target.partition(".")[0], functools.partial(runs.patch_opener, target)) for target in runs.OPENERS]
+    for name, apply in hooks:
         AfterImport(name, functools.partial(_apply, name, apply)).install()
 
 

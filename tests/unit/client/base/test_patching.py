@@ -36,6 +36,22 @@ def test_a_class_method_stays_one() -> None:
     assert Derived.name() == "Derived"
 
 
+class WithClassMethod:
+    @classmethod
+    def name(cls) -> str:
+        return cls.__name__
+
+
+@pytest.mark.parametrize("library", ["pickle", "cloudpickle", "dill"])
+def test_a_patched_class_method_pickles_by_name(library: str) -> None:
+    undo = patch(WithClassMethod, "name", lambda _: "patched")
+    try:
+        data = pytest.importorskip(library).dumps(WithClassMethod.name)
+    finally:
+        undo()
+    assert pickle.loads(data) == WithClassMethod.name
+
+
 def test_hooks_keep_the_signature_and_an_inherited_method_stays_inherited() -> None:
     class Derived(Base):
         pass

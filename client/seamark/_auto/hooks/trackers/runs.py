@@ -5,15 +5,17 @@ W&B and MLflow need more than that, and have modules of their own.
 
 from __future__ import annotations
 
+import functools
 import inspect
-import operator
 import os
 import sys
 import traceback
 from collections import Counter
 from collections.abc import Callable, Mapping
+from contextvars import ContextVar
 from typing import Any, NamedTuple
 
+from seamark._auto.hooks.trackers import points
 from seamark._auto.phases import IN_LOOP
 from seamark._auto.run.script_run import ScriptRun, current_run
 from seamark._base.environment import RESUME_STEP
@@ -33,15 +35,12 @@ class RunOpener(NamedTuple):
     """The function with which a tracker opens a run.
 
     Attributes:
-        owner, function: where it is in the tracker's package. An empty owner is the package itself.
         variables: those by which the user chooses a run.
         is_chosen: whether the script's arguments choose one.
         continuing: returns the arguments that continue the run with an id.
         id_of: returns the id of the function's result, or of the object that it initializes.
     """
 
-    owner: str
-    function: str
     variables: tuple[str, ...]
     is_chosen: Callable[[Mapping[str, Any]], object]
     continuing: Callable[[str], dict[str, Any]]
@@ -55,36 +54,33 @@ def _chooses_clearml_task(given: Mapping[str, Any]) -> bool:
 
 
 OPENERS = {
-    "swanlab": RunOpener(
-        owner="",
-        function="init",
+    "swanlab.init": RunOpener(
         variables=("SWANLAB_RUN_ID",),
         is_chosen=lambda given: given.get("id") or given.get("resume") in ("never", "must"),
         continuing=lambda run: {"id": run, "resume": "allow"},
         id_of=lambda run: getattr(run, "id", None),
     ),
-    "comet_ml": RunOpener(
-        owner="",
-        function="start",
+    "comet_ml.start": RunOpener(
         variables=("COMET_EXPERIMENT_KEY", "COMET_START_EXPERIMENT_KEY"),
         is_chosen=lambda given: given.get("experiment_key") or given.get("mode") == "get",
         continuing=lambda run: {"experiment_key": run, "mode": "get_or_create"},
         id_of=lambda run: getattr(run, "id", None),
     ),
+    "comet_ml.Experiment.__init__": RunOpener(
+        variables=("COMET_EXPERIMENT_KEY",),
+        is_chosen=lambda given: given.get("experiment_key") or given.get("optimizer_data"),
+        continuing=lambda run: {"experiment_key": run, "enable_get_or_create_mode": True},
+        id_of=lambda run: getattr(run, "id", None),
+    ),
     # Task.init calls this once for each task. True in the place of 0 would add the last iteration to all later ones.
-    "clearml": RunOpener(
-        owner="Task",
-        function="_create_dev_task",
+    "clearml.Task._create_dev_task": RunOpener(
         variables=(),
         is_chosen=_chooses_clearml_task,
         continuing=lambda run: {"reuse_last_task_id": run, "continue_last_task": 0},
-        # ClearML can't reopen an offline task.
-        id_of=lambda task: None if task.is_offline() else task.id,
+        id_of=lambda task: task.id,
     ),
     # A killed process leaves its lock on the run.
-    "aim": RunOpener(
-        owner="Run",
-        function="__init__",
+    "aim.Run.__init__": RunOpener(
         variables=(),
         is_chosen=lambda given: given.get("run_hash") or given.get("read_only"),
         continuing=lambda run: {"run_hash": run, "force_resume": True},
@@ -94,6 +90,7 @@ OPENERS = {
 
 _counts = Counter[str]()
 _continued: set[str] = set()
+_is_opening = ContextVar("is_opening", default=False)
 
 
 def next_run(script: ScriptRun, library: str) -> tuple[str, str | None]:
@@ -132,40 +129,51 @@ def note_run(script: ScriptRun, name: str, run: str, new_at: int) -> None:
         script.note(name, run)
 
 
-def patch_opener(package: Any) -> None:
-    """Patches the function with which one of the `OPENERS` opens a run."""
-    library = package.__name__
-    opener = OPENERS[library]
-    owner = operator.attrgetter(opener.owner)(package) if opener.owner else package
-    method = getattr(owner, opener.function)
+def patch_opener(target: str, package: Any) -> None:
+    """Patches one of the `OPENERS` in its package."""
+    opener = OPENERS[target]
+    library, *classes, function = target.split(".")
+    owner = functools.reduce(getattr, classes, package)
+    method = getattr(owner, function)
     original = getattr(method, "__func__", method)
 
-    def open_run(*arguments: Any, **named: Any) -> Any:
-        script = current_run()
-        if script is None or any(map(os.environ.get, opener.variables)):
-            return original(*arguments, **named)
+    def open_run(script: ScriptRun, arguments: Any, named: Any) -> Any:
         call = inspect.signature(original).bind_partial(*arguments, **named)
-        if opener.is_chosen(call.arguments):
+        if opener.is_chosen(call.arguments) or any(map(os.environ.get, opener.variables)):
             return original(*arguments, **named)
         name, first = next_run(script, library)
         first, new_at = after_rollback(script, name, first) if first else (None, 0)
         if first and not new_at:
-            call.arguments.update(opener.continuing(first))
+            continuing = opener.continuing(first)
+            call.arguments.update(continuing)
+            undeclared = {key: continuing[key] for key in continuing.keys() - call.signature.parameters.keys()}
             try:
-                result = original(*call.args, **call.kwargs)
+                result = original(*call.args, **call.kwargs | undeclared)
             except Exception as error:
                 tell_user(f"{library} can't continue its run {first}, and begins another one: {error}")
                 result = original(*arguments, **named)
         else:
             result = original(*arguments, **named)
-        run = opener.id_of(arguments[0] if opener.function == "__init__" else result)
+        run = opener.id_of(arguments[0] if function == "__init__" else result)
         if name and isinstance(run, str):
             note_run(script, name, run, new_at)
+            points.follow(script, run, is_reopened=run == first)
             if run == first or new_at:
                 _continued.add(library)
         return result
 
-    patch(owner, opener.function, open_run)
+    def open_outermost(*arguments: Any, **named: Any) -> Any:
+        script = current_run()
+        # One opener may call another for the same run.
+        if script is None or _is_opening.get():
+            return original(*arguments, **named)
+        token = _is_opening.set(True)
+        try:
+            return open_run(script, arguments, named)
+        finally:
+            _is_opening.reset(token)
+
+    patch(owner, function, open_outermost)
 
 
 def name_new_runs() -> None:

@@ -30,9 +30,12 @@ UNCOUNTED_STEPS = (
     "script logs"
 )
 AGGREGATES = ("first", "last", "min", "max", "mean")
+REPEATED_QUESTIONS = 2
 
 _feeds: dict[Any, WandbFeed] = {}
 """The feeds of the open runs, by W&B's interface to its process."""
+_unfollowed: set[str] = set()
+"""The runs that could get no feed. Another try would delay each of their points."""
 _step_patch = contextlib.ExitStack()
 
 
@@ -52,7 +55,7 @@ class WandbFeed:
         # W&B's process reports step 0 until it gets a point, which may be empty.
         empty = self._messages.PartialHistoryRequest(action={"flush": False})
         self._call("_publish_partial_history", empty)
-        self._next: int = run.step
+        self._next = _next_step_of(run)
         """The first step that W&B still takes."""
 
     @property
@@ -213,12 +216,18 @@ class WandbFeed:
 
 def follow(script: ScriptRun, run: Any, *, is_attached: bool) -> WandbFeed | None:
     """Makes the points of a run go through a feed, and returns that. It returns None if W&B has to count them."""
-    if not script.is_in_script or run.settings.mode in ("shared", "disabled") or _ignores_steps():
+    is_counted_by_wandb = run.settings.mode in ("shared", "disabled") or _ignores_steps()
+    if not script.is_in_script or is_counted_by_wandb or run.id in _unfollowed:
         return None
     try:
         feed = WandbFeed(script, run, is_attached=is_attached)
-    except Exception:
+    except Exception as error:
         # The questions to W&B are Seamark's, so a failure to answer them must not end the script.
+        _unfollowed.add(run.id)
+        tell_user(
+            f"Seamark can't follow the points of W&B's run {run.id} ({type(error).__name__}: {error}). After a "
+            "failure, its curves may have a gap and the repeated steps twice"
+        )
         return None
     if not _feeds:
         # The function that was registered last runs first, and so before W&B's own.
@@ -316,6 +325,14 @@ def _close(interface: Any, *, is_interrupted: bool) -> None:
     if not _feeds:
         atexit.unregister(_close_at_exit)
         _step_patch.close()
+
+
+def _next_step_of(run: Any) -> int:
+    """Asks W&B's process for ``run.step``. On a full machine, it may need longer than its client waits."""
+    for _ in range(REPEATED_QUESTIONS):
+        with contextlib.suppress(TimeoutError):
+            return int(run.step)
+    return int(run.step)
 
 
 def _counted_step(original: property) -> property:

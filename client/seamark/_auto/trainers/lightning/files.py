@@ -37,7 +37,8 @@ from seamark._migrations.run import lightning_note
 from seamark._torch.group import of_rank, own_rank
 from seamark._worker.connection.notices import tell_user
 
-CONTINUED = ("WandbLogger", "MLFlowLogger")
+CONTINUED = ("WandbLogger", "MLFlowLogger", "CometLogger", "SwanLabLogger", "AimLogger")
+"""The hooks of these loggers' trackers continue the run, or say that they can't."""
 
 
 class Files:
