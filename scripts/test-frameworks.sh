@@ -103,12 +103,13 @@ for name; do
         python -m pytest tests/unit/client/variables/test_tables.py
         python -m pytest tests/unit/client/auto/loops/test_same_run.py -k typechecked
         python -m pytest tests/integration/auto_resume/test_{loggers_and_sweeps,wandb_online,patches}.py
-        # A dependency of ClearML keeps the patched functions of os, which test_patches.py would take for further patches.
         install swanlab comet_ml clearml
-        python -m pytest tests/integration/auto_resume/test_other_trackers.py
+        python -m pytest tests/integration/auto_resume/test_{other_trackers,patches}.py
         # This release writes its file only in whole blocks.
         install wandb==0.30.0
         python -m pytest tests/integration/auto_resume/test_{loggers_and_sweeps,wandb_online}.py -k "each_row_once or online"
+        AT_MOST=3.12 install aim==3.29.1
+        python -m pytest tests/integration/auto_resume/test_other_trackers.py -k aim
         ;;
     public | public:*)
         chosen=()
