@@ -34,9 +34,10 @@ def test_failures_change_no_weight_no_log_and_no_checkpoint(tmp_path: Path, kind
     check_failures(tmp_path, kind, PRELOAD, ranks=ranks)
 
 
-def test_one_kill_changes_nothing(tmp_path: Path) -> None:
+@pytest.mark.parametrize("stage", ["zero2", "zero3"])
+def test_one_kill_changes_nothing(tmp_path: Path, stage: str) -> None:
     """The short check for each older release."""
-    command = [SCRIPT, "zero2"]
+    command = [SCRIPT, stage]
     plain = train_plainly(tmp_path / "plain", command)
     terminal = train_with_faults(tmp_path, "update:12", command, "--preload", PRELOAD)
     assert result_in(tmp_path / "out") == result_in(plain), terminal
