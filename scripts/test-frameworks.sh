@@ -79,9 +79,14 @@ for name; do
         python -m pytest tests/integration/frameworks/test_deepspeed_loops.py -k export
         ;;
     deepspeed-old)
-        # This release can't be imported with a newer Python or torch.
+        # These two releases can't be imported with a newer Python or torch.
         AT_MOST=3.13 install deepspeed==0.17.6 torch==2.15.0 ninja
         python -m pytest tests/integration/auto_resume/test_failures.py -k deepspeed
+        AT_MOST=3.13 install deepspeed==0.16.9 torch==2.15.0 ninja
+        python -m pytest tests/integration/frameworks/test_deepspeed_loops.py -k one_kill
+        install deepspeed==0.18.9 ninja
+        # On CPUs, its ZeRO 2 also fails under torchrun.
+        python -m pytest tests/integration/frameworks/test_deepspeed_loops.py -k "one_kill and zero3"
         ;;
     torchtitan)
         install torchtitan==0.3.0
