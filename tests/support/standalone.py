@@ -57,6 +57,9 @@ class Run:
     With ``quiet``, ``text`` has only Seamark's own lines. The commands of earlier releases don't have this option.
     """
 
+    stop_signal = signal.SIGINT
+    """The signal with which `close` stops the job. A job of a standing cluster outlives SIGTERM."""
+
     def __init__(
         self,
         home: Path,
@@ -179,7 +182,7 @@ class Run:
 
     def close(self) -> None:
         if self.process.poll() is None:
-            self.process.send_signal(signal.SIGTERM)
+            self.process.send_signal(self.stop_signal)
             try:
                 self.process.wait(30.0)
             except subprocess.TimeoutExpired:
@@ -191,6 +194,7 @@ class Run:
 class Standalone(Run):
     """A job with a suite of its own."""
 
+    stop_signal = signal.SIGTERM
     state_directories: ClassVar[list[Path] | None] = None
     """If this is a list, each job adds its XDG_STATE_HOME: the tests on GPUs report the times of all restarts."""
 

@@ -71,6 +71,7 @@ from seamark._protocol.messages import (
     StopJob,
     StoreLost,
     StoreReady,
+    SubmissionRequest,
     SubmitJob,
     Timeline,
     WarmReport,
@@ -176,6 +177,7 @@ _OF_A_PERSON = _QUESTIONS | frozenset[type[Message]](
         ShardsRequest,
         SignalJob,
         StopJob,
+        SubmissionRequest,
         SubmitJob,
     }
 )

@@ -22,6 +22,7 @@ from seamark._protocol.messages import (
     StopJob,
 )
 from seamarkd.cli.options import config_option
+from seamarkd.cli.sender import sender
 from seamarkd.config.addresses import connectable
 from seamarkd.config.directories import job_directory
 from seamarkd.config.loading import load
@@ -33,7 +34,7 @@ from seamarkd.standalone_jobs import running_coordinator
 
 @click.command()
 @click.argument("job")
-@click.option("--reason", default="by seamark cancel", show_default=True, help="Shown as the job's result.")
+@click.option("--reason", default="by seamark cancel", show_default=True, help="Shown in the job's result.")
 @click.option("--no-save", is_flag=True, help="Skip the emergency checkpoint, even if the job is already stopping.")
 @config_option
 def cancel(job: str, reason: str, no_save: bool, config: Path | None) -> int:
@@ -44,9 +45,9 @@ def cancel(job: str, reason: str, no_save: bool, config: Path | None) -> int:
     \b
     Examples:
       seamark cancel train-3f2a
-      seamark run --attach train-3f2a     follow the job; Ctrl-C there ends it, too
+      seamark resume train-3f2a      submits a job of the cluster again
     """
-    request = partial(StopJob, job=job, reason=reason, no_save=no_save, code=INTERRUPTED_BY_USER)
+    request = partial(StopJob, job=job, reason=f"{reason} ({sender()})", no_save=no_save, code=INTERRUPTED_BY_USER)
     if address := running_coordinator(job_directory(job)):
         with DaemonClient(address) as coordinator:
             status = coordinator.ask(request, JobStatus, ANSWER_TIMEOUT)

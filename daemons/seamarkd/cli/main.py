@@ -30,6 +30,7 @@ Train:
   verify       Test whether a script resumes with the same results.
   checkpoints  List the saved steps of a run, or export its weights.
   cancel       End a job.
+  resume       Submit a stopped job of the cluster again.
 
 Look at a job:
   status       What runs now, and what a failure would cost.
@@ -50,7 +51,7 @@ Options:
 seamark COMMAND --help has examples. The guide begins at docs/guide/start.md.
 """
 GROUPS = {
-    "Train": ("run", "verify", "checkpoints", "cancel"),
+    "Train": ("run", "verify", "checkpoints", "cancel", "resume"),
     "Look at a job": ("status", "why", "logs", "events", "report", "manifest"),
     "Run a standing cluster": ("up", "down", "restart", "doctor", "keys", "restore", "fail"),
     "Manage its nodes": ("drain", "undrain", "leave", "forget"),
@@ -80,6 +81,7 @@ COMMANDS = {
     "report": "show.report",
     "restart": "suite.restart",
     "restore": "suite.restore",
+    "resume": "run.resume",
     "run": "run.command",
     "status": "show.status",
     "undrain": "control",

@@ -2,13 +2,31 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
+
+import psutil
 
 from seamark._protocol.default_addresses import SOCKETS, directory_of_sockets, listens, own_addresses
 from seamark._protocol.interfaces import each_address
+from seamark._protocol.own_cluster import held_by_others
 
 DEFAULT_NAME = "tcp://127.0.0.1:29712"
 """The name of a default cluster. The stored records of its agents are in a directory named by a hash of this string."""
+HEAD_PORT = 29712
+"""The usual port of the coordinator of a cluster with several hosts."""
+
+
+def other_owner_of_head() -> int | None:
+    """Returns the user id of another user whose cluster has this host as its head; None if there is none."""
+    if not held_by_others(HEAD_PORT):
+        return None
+    for process in psutil.process_iter(["uids", "cmdline"]):
+        programs = map(os.path.basename, (process.info["cmdline"] or [])[:2])
+        uids = process.info["uids"]
+        if "seamark-coordinator" in programs and uids and uids.effective != os.geteuid():
+            return int(uids.effective)
+    return None
 
 
 def never_had_suite(coordinator: str, run: Path, state: Path) -> bool:

@@ -58,6 +58,7 @@ from seamark._protocol.messages import (
     SignalJob,
     StopJob,
     StoreReady,
+    SubmissionRequest,
     SubmitJob,
     Timeline,
     WarmReport,
@@ -167,6 +168,7 @@ class Coordinator:
         self._job_requests: dict[type[Message], Callable[[float, bytes, Job, Any], list[Effect]]] = {
             FollowJob: self._follow,
             StopJob: self._stop,
+            SubmissionRequest: users.submission,
             SignalJob: signals.forward,
             IncidentsRequest: users.incidents,
             DecisionsRequest: shards.decisions,

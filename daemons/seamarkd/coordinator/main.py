@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 import sys
 from functools import partial
 from pathlib import Path
@@ -12,6 +13,7 @@ from typing import Any
 import click
 import zmq
 
+from seamarkd.common.one_account import user_name
 from seamarkd.common.worker_exits import longest_stop
 from seamarkd.config.addresses import check_database, heads_of
 from seamarkd.coordinator.shell import CoordinatorShell
@@ -122,6 +124,7 @@ def command(
             guests=Guests.of(chosen),
             copies=chosen.coordinator.copies,
         )
+        shell.core.cluster.account = user_name(os.geteuid())
         report_unexpected("the coordinator", shell.failed)
         if leadership is not None:
             shell.core.heads = lambda: leadership.heads

@@ -35,7 +35,7 @@ def test_a_default_suite_serves_its_user_alone(machine: Host, owner: int, run_di
         assert (up.returncode, up.stderr) == (0, ""), up
         alone = machine.seamark(BOB, *RUN, "--name", "bob", "/tmp/who.py")
         assert alone.returncode == 0, alone
-        assert "no cluster was ever started here" in alone.stderr
+        assert "you have no cluster here" in alone.stderr
         for variable, name in (("COORDINATOR_ADDRESS", "coordinator"), ("LIGHTHOUSE_ADDRESS", "lighthouse")):
             address = f"ipc://{run_directory}/suite/{name}"
             status = machine.seamark(BOB, "status", "--json", **{f"SEAMARK_{variable}": address})

@@ -7,7 +7,6 @@ import json
 import random
 import re
 import shutil
-import signal
 import time
 from collections.abc import Iterator
 from contextlib import closing
@@ -125,14 +124,14 @@ def history(hosts: Hosts, tmp_path_factory: pytest.TempPathFactory) -> History:
         shutil.copytree(found.home / "ckpt", found.home / "left")
         found.others["all lost"] = restart = restarted(restart.after)
         found.others["no spare"] = restart = lose_host(restart.after, 2)
-        run.process.send_signal(signal.SIGTERM)
-        assert run.finish(PATIENCE) == 143, run.text()
+        hosts.head.command("cancel", run.name)
+        assert run.finish(PATIENCE) == 130, run.text()
         assert "the state of 3 ranks is resharded across 2 now" in run.text()
         assert "not checked, because the world size has changed" in run.text()
         assert "the resumed run differs" not in run.text()
     (run.out / "steps").write_text(str(restart.after.finished() + 1))
     with hosts.run(found.home, "2:3") as again:
-        found.others["SIGTERM"] = Restart(restart.after, next_start(again, restart.after))
+        found.others["cancel"] = Restart(restart.after, next_start(again, restart.after))
         assert again.finish(PATIENCE) == 0, again.text()
     return found
 
@@ -183,8 +182,8 @@ def test_without_a_spare_two_hosts_continue_from_their_memory(history: History) 
     assert restart.after.has_state_of(restart.before.run)
 
 
-def test_sigterm_and_the_same_command_repeat_no_step(history: History) -> None:
-    restart = history.others["SIGTERM"]
+def test_a_cancellation_and_the_same_command_repeat_no_step(history: History) -> None:
+    restart = history.others["cancel"]
     assert restart.repeated == 0
     assert restart.after.has_state_of(restart.before.run)
 

@@ -68,6 +68,8 @@ class JobSpec(Part, frozen=True):
     failure_patterns: list[FailurePattern] = []
     independent: bool = False
     """The ranks don't communicate: a rank that fails is restarted alone, even without the wrapper."""
+    umask: Annotated[int, Meta(ge=-1, le=0o777)] = -1
+    """The submitter's umask; -1 for that of each agent, as when the agents run in the job's own commands."""
 
     @property
     def min_ranks(self) -> int:

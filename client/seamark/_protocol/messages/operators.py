@@ -37,6 +37,13 @@ UserSignal = Literal["SIGUSR1", "SIGUSR2"]
 Resume = Literal["", "always", "never"]
 
 
+class StoredVariables(Part, frozen=True):
+    """What stays of a job's environment after its end: by name, a value that is no secret, or else a digest."""
+
+    values: dict[str, str] = {}
+    digests: dict[str, Short] = {}
+
+
 class SubmitJob(Message, frozen=True):
     """An operator submits a job; the coordinator answers with its status.
 
@@ -62,6 +69,32 @@ class SubmitJob(Message, frozen=True):
     """What this command knows of the run under the masters before this one."""
     continues: EarlierJob | None = None
     """The job whose snapshots this command's host has in memory. It is refused unless the job continues that one."""
+    variables: StoredVariables | None = None
+    """What a standing cluster keeps for ``seamark resume``."""
+
+
+class SubmissionRequest(Message, frozen=True):
+    """An operator asks how a stopped job was submitted, in order to submit it again."""
+
+    type_id = 135
+    direction = "operator -> coordinator"
+    answer = "Submission | Refused"
+    request: Count
+    job: Name
+
+
+class Submission(Message, frozen=True):
+    """The coordinator tells the fields of a stopped job's `SubmitJob`. Its ``spec`` has no environment."""
+
+    type_id = 136
+    direction = "coordinator -> operator"
+    verbatim = True
+    request: Count
+    spec: JobSpec
+    variables: StoredVariables
+    resume: Resume
+    books: Given
+    has_started: bool
 
 
 class FollowJob(Message, frozen=True):
@@ -74,6 +107,8 @@ class FollowJob(Message, frozen=True):
     job: Name
     found: FoundStates | None = None
     """Set once by the command that has submitted the job."""
+    is_recording: bool = False
+    """The sender writes the answer into the history of the run, so the coordinator need not."""
 
 
 class JobStatus(Message, frozen=True):
@@ -416,6 +451,8 @@ class JobDetails(Part, frozen=True):
     holders: list[SlotHolder] = []
     finished: list[Name] = []
     """Members of a running job that have ended and are not missed."""
+    command: Remark = ""
+    """The script and its arguments, without the values that may be secret."""
 
 
 class HeadStatus(Part, frozen=True):

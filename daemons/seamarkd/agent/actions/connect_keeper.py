@@ -54,6 +54,7 @@ async def start_keeper(
     code_directory: str = "",
     stdin: bool = False,
     memory: int | None = None,
+    umask: int = -1,
 ) -> KeeperClient:
     """Starts a fork server, which outlives this process.
 
@@ -73,6 +74,7 @@ async def start_keeper(
         code_directory: for the job's copy of Seamark. If the copy is there already, the fork server is started from it.
         stdin: the fork server gets the standard input of this process, for one of its workers.
         memory: a descriptor of the job's memory, if this process has one.
+        umask: of the fork server and all that it starts; -1 for that of this process.
 
     Raises:
         KeeperError: the fork server could not be started, or was not ready in time. The code is "killed" if another
@@ -98,6 +100,7 @@ async def start_keeper(
                 stdout=output,
                 stderr=output,
                 start_new_session=True,
+                umask=umask,
                 pass_fds=() if memory is None else (memory,),
                 # The workers inherit the limit with which the fork server starts.
                 preexec_fn=open_files.restorer(),

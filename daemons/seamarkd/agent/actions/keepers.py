@@ -153,6 +153,7 @@ class Keepers:
                 stdin=self._stdin,
                 memory=running.memory if running else None,
                 preload=spec.preload,
+                umask=spec.umask,
                 code_directory=str(self._code_directory(job)),
                 **self._callbacks(job),
             )

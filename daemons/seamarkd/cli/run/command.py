@@ -41,6 +41,7 @@ from seamarkd.cli.run.changes import change_variables, from_scratch_variables
 from seamarkd.cli.run.earlier_states import EarlierStates
 from seamarkd.cli.run.follower import Follower
 from seamarkd.cli.run.job_recorder import JobRecorder
+from seamarkd.cli.run.job_signals import ENDING_SIGNALS, stopping_signals
 from seamarkd.cli.run.kept_files import compile_cache_variables, finished_run, keep_variables, output_variables
 from seamarkd.cli.run.launchers import PROGRAM, is_program, named_after, refuse_options_for_ranks
 from seamarkd.cli.run.nonblocking_output import make_stderr_nonblocking
@@ -56,14 +57,18 @@ from seamarkd.cli.run.torchrun_options import (
     torchrun_options,
 )
 from seamarkd.cli.run.workers import MAX_WORKERS, Counted, count_workers, worker_environment
+from seamarkd.common.one_account import serves_one_account
 from seamarkd.config.addresses import connectable
-from seamarkd.config.default_suite import has_no_suite, never_had_suite
+from seamarkd.config.default_suite import has_no_suite, never_had_suite, other_owner_of_head
 from seamarkd.config.directories import MAX_JOB_NAME, even_if_full, job_directory, standalone_directory
 from seamarkd.config.loading import host_watch_settings, load
 from seamarkd.config.rendezvous import RendezvousOptions, find_rendezvous, nodes_of_srun
 from seamarkd.config.settings import Settings
 from seamarkd.config.shared_secret import find_secret
+from seamarkd.exit_codes import CONFIGURATION
 from seamarkd.remote.client import DaemonClient, first_request
+from seamarkd.remote.errors import CommandError
+from seamarkd.views.text import user_name
 
 if TYPE_CHECKING:
     from seamarkd.cli.run.job_cluster import JobCluster
@@ -126,6 +131,7 @@ def run(
     runtime_config: Path | None,
     python: str,
     module: bool,
+    detach: bool,
     attach: str | None,
     quiet: bool,
     verbose: bool,
@@ -137,15 +143,15 @@ def run(
     open_files.raise_limit()
     given = given_options()
     if attach is not None:
-        if script is not None or standalone:
-            raise click.UsageError("--attach JOB follows a running job of the cluster: remove SCRIPT and --standalone")
+        if script is not None or standalone or detach:
+            raise click.UsageError("--attach JOB watches a job of the cluster: remove SCRIPT, --standalone, --detach")
         suite = load(config, os.environ, {})
         make_stderr_nonblocking()
         connect = _connector(suite)
         # The size of the job's nodes is not known here, so the options name ranks instead of local ranks.
         output = None if quiet else RankOutput(RankLogs(attach, None, connect), given.shown_ranks(MAX_WORKERS))
         with connect() as coordinator:
-            return Follower(coordinator, attach, output, verbose=verbose).attach()
+            return Follower(coordinator, attach, output, verbose=verbose, stops_at=()).attach()
     if independent and policy != "replace":
         raise click.UsageError("--independent works only with --restart-policy replace")
     if independent and drill:
@@ -176,16 +182,22 @@ def run(
         argv, module = [PROGRAM, script, *arguments], True
         preload = "none" if _source("preload") is ParameterSource.DEFAULT else preload
     settings = None if standalone else load(config, os.environ, {})
+    has_no_cluster = settings is None or has_no_suite(settings.coordinator.address, _run_directory(settings))
     cluster = None
-    if settings is not None and has_no_suite(settings.coordinator.address, _run_directory(settings)):
+    if has_no_cluster and settings is not None:
         if _source("nnodes") is ParameterSource.DEFAULT:
             nnodes = (nodes_of_srun(os.environ),) * 2
         if nnodes[1] > 1 and (cluster := _job_cluster(given, master_port, nnodes[1], settings)):
             name = name or (common_name(given, nnodes[1], stem, master_port) if given.rdzv_id else None)
             standalone, settings, master_port = True, None, None
+    if settings is not None and has_no_cluster:
+        _refuse_on_head_of_others()
+    if detach and has_no_cluster:
+        cure = "remove --standalone" if _source("standalone") is not ParameterSource.DEFAULT else "run seamark up"
+        raise click.UsageError(f"--detach needs a standing cluster, which runs the job without this command: {cure}")
     if settings is not None and nnodes == (1, 1) and _never_had_suite(settings):
         # So that a command line of torchrun works without any setup.
-        click.echo("no cluster was ever started here (seamark up): this job runs alone, as with --standalone", err=True)
+        click.echo("you have no cluster here (seamark up): this job runs alone, as with --standalone", err=True)
         standalone, settings = True, None
     # Without a name, the same command continues its last run.
     continues = resume if resume is not None else independent
@@ -263,6 +275,7 @@ def run(
         runtime=runtime,
         failure_patterns=patterns,
         independent=independent,
+        umask=-1 if settings is None else _umask(),
     )
     resume_mode: Resume = "" if resume is None else "always" if resume else "never"
     name_option = "" if name or common or copies or standalone else f"--name {shell_word(job)}"
@@ -275,7 +288,7 @@ def run(
         click.echo(f"{last_run}, the last run of this command, left shards: --resume continues with them", err=True)
     if separate and (given.no_python or is_command):
         click.echo(ONE_STREAM.format("a command" if is_command else "--no-python"), err=True)
-    if common and not quiet:
+    if common and not (quiet or detach):
         click.echo(ONLY_THIS_HOST.format(seamark_command("logs -f", job)), err=True)
 
     def output_of(own: JobSpec, spools: LogSpools | None) -> RankOutput | None:
@@ -295,11 +308,16 @@ def run(
         follower = Follower(
             coordinator,
             job,
-            output_of(spec, spools),
+            None if detach else output_of(spec, spools),
             grace=given.shutdown_timeout,
             verbose=verbose,
             is_launcher=settings is None,
+            stops_at=ENDING_SIGNALS if settings is None else stopping_signals(os.environ),
         )
+        books = str(copies.resolve()) if copies else ""
+        if detach:
+            follower.on_status = lambda _: earlier_states.pass_on(coordinator)
+            return follower.detach(spec, resume_mode, books, host)
         with JobRecorder(spec, connect, follower):
             record = follower.on_status
 
@@ -310,7 +328,7 @@ def run(
                 record(status)
 
             follower.on_status = on_status
-            return follower.run(spec, resume_mode, str(copies.resolve()) if copies else "", continue_options, host)
+            return follower.run(spec, resume_mode, books, continue_options, host)
 
     if settings is not None:
         earlier_states.start()
@@ -375,6 +393,13 @@ def _job_cluster(given: RendezvousOptions, port: int | None, max_nodes: int, set
     return JobCluster(rendezvous, secret)
 
 
+def _refuse_on_head_of_others() -> None:
+    """Raises CommandError if a job without a cluster would take the slots of another account's queue."""
+    owner = other_owner_of_head()
+    if owner is not None:
+        raise CommandError(serves_one_account(user_name(owner), user_name(os.geteuid())), CONFIGURATION)
+
+
 def _never_had_suite(settings: Settings) -> bool:
     state = even_if_full(lambda: settings.state_directory)
     return never_had_suite(settings.coordinator.address, _run_directory(settings), state)
@@ -382,6 +407,12 @@ def _never_had_suite(settings: Settings) -> bool:
 
 def _run_directory(settings: Settings) -> Path:
     return even_if_full(lambda: settings.run_directory)
+
+
+def _umask() -> int:
+    mask = os.umask(0o077)
+    os.umask(mask)
+    return mask
 
 
 def _source(option: str) -> ParameterSource | None:

@@ -7,7 +7,7 @@ import secrets
 import signal
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from functools import partial
 from types import FrameType
@@ -19,7 +19,7 @@ from rich.text import Text
 
 from seamark._base.environment import AUTO_RESUME, RESTARTS_ASKED
 from seamark._base.job_settings import SAVE_TIMEOUT
-from seamark._base.shell import seamark_command
+from seamark._base.shell import seamark_command, shell_word
 from seamark._base.shortening import listed, without_whole_list
 from seamark._base.timers import next_beat
 from seamark._protocol.codec import ProtocolError
@@ -44,7 +44,7 @@ from seamark._protocol.messages import (
 from seamarkd.cli.job_history import PastJob, inherited_difference
 from seamarkd.cli.run.debugger_prompt import interrupt_prompt
 from seamarkd.cli.run.job_end import ENDS_AGAIN, Command, exit_code, saved_lines, suggestion
-from seamarkd.cli.run.job_signals import JobSignals
+from seamarkd.cli.run.job_signals import ENDING_SIGNALS, JobSignals
 from seamarkd.cli.run.launchers import PROGRAM
 from seamarkd.cli.run.nonblocking_output import drain_stderr, in_background
 from seamarkd.cli.run.progress import (
@@ -62,10 +62,12 @@ from seamarkd.cli.run.progress import (
 from seamarkd.cli.run.rank_output import Lines, RankOutput
 from seamarkd.cli.run.restart_warning import RestartWarning
 from seamarkd.cli.run.shard_progress import ShardProgress
+from seamarkd.cli.sender import sender
 from seamarkd.cli.terminal import can_redraw
+from seamarkd.common import stored_variables
 from seamarkd.common.jobs import ENDED, FAILED_STATES, restarts_of
 from seamarkd.common.worker_exits import exception_in
-from seamarkd.exit_codes import CONFIGURATION
+from seamarkd.exit_codes import CONFIGURATION, INTERRUPTED, SUCCEEDED, TERMINATED
 from seamarkd.remote.client import DaemonClient, first_request
 from seamarkd.remote.errors import RefusedError, UnreachableError
 from seamarkd.views.activity import ROUTINE, activity_of
@@ -103,6 +105,7 @@ class Follower:
         grace: seconds that the ranks have to end after a signal; None for the defaults.
         verbose: also print each routine phase, and the progress at intervals.
         is_launcher: whether the job runs in this command, and not on a standing cluster.
+        stops_at: which of SIGINT and SIGTERM stop the job. The other ones end only this command.
     """
 
     def __init__(
@@ -114,6 +117,7 @@ class Follower:
         grace: float | None = None,
         verbose: bool = False,
         is_launcher: bool = False,
+        stops_at: Collection[int] = ENDING_SIGNALS,
     ) -> None:
         self._verbose = verbose
         self._events, self._recoveries, self._returns = Events(), Recoveries(), Returns()
@@ -137,7 +141,14 @@ class Follower:
         self._has_checkpoint_dir = False
         """Whether the user has named a checkpoint directory, and may look there after the run."""
         self._restart_warning = RestartWarning(lambda: any(job.protected_step for job in self.earlier_jobs()))
-        self._signals = JobSignals(job, terminal=self._console.is_terminal, grace=grace, is_launcher=is_launcher)
+        self._signals = JobSignals(
+            job,
+            terminal=self._console.is_terminal,
+            grace=grace,
+            is_launcher=is_launcher,
+            stops_at=stops_at,
+            sender="" if is_launcher else sender(),
+        )
         self._shards = ShardProgress()
         self._continue_hint = ""
         """The command that continues with the job's remaining shards; empty if another command submitted the job."""
@@ -189,6 +200,31 @@ class Follower:
         self._continue_hint = f"the same command{continue_options and ' with '}{continue_options}"
         return self._to_the_end(lambda: self._submit(spec, resume, copies, host), f", logs in {spec.log_dir}")
 
+    def detach(self, spec: JobSpec, resume: Resume, copies: str, host: str = "") -> int:
+        """Submits the job as `run` does, prints its name, and returns the command's exit code at once."""
+        try:
+            status = self._submit(spec, resume, copies, host)
+        except RefusedError as error:
+            return self._refused(error)
+        self.on_status(status)
+        # The answer shows that the coordinator has got all that was sent before.
+        with suppress(UnreachableError):
+            self._coordinator.ask(partial(FollowJob, job=self._job), JobStatus, LAST_REQUEST_TIMEOUT)
+        self._show_notes(status)
+        self._print(f"job {self._job} is submitted. {self._ways_back}")
+        print(printable(self._job))
+        return SUCCEEDED
+
+    @property
+    def _ways_back(self) -> str:
+        cancel = seamark_command("cancel", self._job)
+        return f"To watch it: seamark run --attach {shell_word(self._job)}. To stop it: {cancel}"
+
+    def _refused(self, error: RefusedError) -> int:
+        for text in f"seamark: {error}".split("\n"):
+            self._print(text)
+        return CONFIGURATION
+
     def _submit(self, spec: JobSpec, resume: Resume, copies: str, host: str) -> JobStatus:
         with first_request(spec.max_nodes):
             cluster = self._coordinator.ask(StatusRequest, CoordinatorStatus, ANSWER_TIMEOUT)
@@ -204,6 +240,7 @@ class Follower:
             submitter=user_name(os.geteuid()),
             history=self.history,
             continues=self.continues,
+            variables=None if self._is_launcher else stored_variables.stored(spec.env),
         )
         return self._coordinator.ask(submit, JobStatus, SUBMIT_TIMEOUT)
 
@@ -237,9 +274,7 @@ class Follower:
                 self._output.begin(status, self._end_live_line)
             status = self._follow(status)
         except RefusedError as error:
-            for text in f"seamark: {error}".split("\n"):
-                self._print(text)
-            return CONFIGURATION
+            return self._refused(error)
         finally:
             self._end_live_line()
             self._finish_output()
@@ -251,6 +286,9 @@ class Follower:
                 signal.signal(signal.SIGTSTP, signal.SIG_DFL)
             os.close(signals)
             os.close(self._signal_fd)
+        if status.state not in ENDED:
+            self._print(f"job {self._job} goes on without this command. {self._ways_back}")
+            return TERMINATED if self._signals.left_at == signal.SIGTERM else INTERRUPTED
         return self._conclude(status)
 
     def _end_live_line(self) -> None:
@@ -265,7 +303,7 @@ class Follower:
     def _follow(self, status: JobStatus) -> JobStatus:
         heard_at = time.monotonic()
         ask_at = next_beat(heard_at, FOLLOW_INTERVAL)
-        while status.state not in ENDED:
+        while status.state not in ENDED and not self._signals.left_at:
             silent = time.monotonic() - heard_at > ANSWER_TIMEOUT
             self._show(without_coordinator(status) if silent else status)
             self._before_waiting(time.monotonic() - heard_at)
@@ -431,7 +469,7 @@ class Follower:
     def _on_signal(self, signum: int, frame: FrameType | None) -> None:
         if signum == signal.SIGINT and self._reader and interrupt_prompt(self._screen.tail, self._reader):
             return
-        self._told_to_end |= signum in (signal.SIGINT, signal.SIGTERM)
+        self._told_to_end |= signum in ENDING_SIGNALS
         self._print(self._signals.received(time.monotonic(), signum))
 
     def _on_ctrl_z(self, signum: int, frame: FrameType | None) -> None:

@@ -68,7 +68,8 @@ On several hosts, with the same command and SEAMARK_SECRET on each (docs/guide/h
 On the cluster that seamark up started:
   seamark run --nnodes 2 --nproc-per-node 8 train.py
   seamark run --checkpoint-dir /data/run7 -m mypackage.train
-  seamark run --attach train-3f2a       follow a running job again
+  seamark run --detach --auto-resume train.py      submit it, and return
+  seamark run --attach train-3f2a                  watch it
 
 \b
 With other restart policies:
@@ -80,11 +81,12 @@ A command line of torchrun works as it is, with "seamark run" in the place of "t
 
 Write the options of seamark run before SCRIPT, and the options of the script after it. The command shows what the
 ranks print and the job's progress, and exits with its result (seamark --help-all lists the exit codes). With
---standalone, rank 0 has the command's input. A job of the cluster keeps running if the terminal is closed.
+--standalone, rank 0 has the command's input. A job of the cluster outlives this command, a logout and a reboot.
 
 \b
 Signals to this command:
   SIGTERM           stops the job: each rank gets SIGTERM and 30 s to save (SEAMARK_SAVE_TIMEOUT)
+                    A job of the cluster goes on, unless a scheduler such as Slurm runs this command
   Ctrl-C            stops the job and saves its newest snapshot: each rank gets KeyboardInterrupt and 30 s
                     Another one kills the ranks. For a job of the cluster, press it twice within 5 s
   SIGUSR1, SIGUSR2  go to each rank whose script has a handler for them, as in srun
@@ -144,5 +146,5 @@ GROUPS = {
         "--local-ranks-filter",
         "--log-line-prefix-template",
     ),
-    "A standing cluster": ("--name", "--attach", "--config"),
+    "A standing cluster": ("--name", "--detach", "--attach", "--config"),
 }

@@ -1,5 +1,7 @@
 """Handles signals to ``seamark run``: Ctrl-C and SIGTERM stop the job, SIGUSR1 and SIGUSR2 are forwarded to its ranks.
 
+A job of a standing cluster outlives its command, so there some of these signals only end the command.
+
 This module uses no sockets or clocks. It returns requests, which ``follower.py`` sends.
 """
 
@@ -8,7 +10,7 @@ from __future__ import annotations
 import os
 import secrets
 import signal
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Mapping
 from typing import cast
 
 from msgspec import Struct
@@ -36,9 +38,20 @@ MAX_IGNORED = 3
 """The number of unanswered signal requests, while other replies arrive, after which the command gives up."""
 SIGTERM = "seamark run received SIGTERM"
 CTRL_C = "Ctrl-C"
+ENDING_SIGNALS = (signal.SIGINT, signal.SIGTERM)
+OF_SCHEDULERS = ("SLURM_JOB_ID", "KUBERNETES_SERVICE_HOST", "PBS_JOBID", "LSB_JOBID", "AWS_BATCH_JOB_ID")
+"""Variables that show that a scheduler runs this command."""
 
 Request = Callable[[int], Message]
 """A function that builds a request message from a request number."""
+
+
+def stopping_signals(environ: Mapping[str, str]) -> Collection[int]:
+    """Returns the signals with which the command that has submitted a job to a standing cluster stops it.
+
+    Every logout and shutdown may send SIGTERM. Only a scheduler means the job by it.
+    """
+    return ENDING_SIGNALS if any(map(environ.get, OF_SCHEDULERS)) else (signal.SIGINT,)
 
 
 class PendingSignal(Struct):
@@ -61,9 +74,24 @@ class JobSignals:
         grace: seconds that the ranks have to end; None for the defaults.
         is_launcher: whether the job runs in this command, as under torchrun. If it runs on a standing cluster, the user
             may only want to stop watching, so on a terminal Ctrl-C has to be confirmed.
+        stops_at: those of `ENDING_SIGNALS` that stop the job. The others end only the command.
+        sender: who runs this command, for the job's result.
     """
 
-    def __init__(self, job: str, *, terminal: bool, grace: float | None = None, is_launcher: bool = False) -> None:
+    def __init__(
+        self,
+        job: str,
+        *,
+        terminal: bool,
+        grace: float | None = None,
+        is_launcher: bool = False,
+        stops_at: Collection[int] = ENDING_SIGNALS,
+        sender: str = "",
+    ) -> None:
+        self._stops_at = stops_at
+        self._sender = sender
+        self.left_at = 0
+        """The signal at which the command has to exit and leave the job running; 0 if there was none."""
         self._job = job
         self.grace = None if grace is None else max(grace, SHORTEST_GRACE)
         self._terminal, self._is_launcher = terminal, is_launcher
@@ -95,6 +123,9 @@ class JobSignals:
 
     def received(self, now: float, signum: int) -> str:
         """Records a signal, and returns a message to print immediately or an empty string."""
+        if signum in ENDING_SIGNALS and signum not in self._stops_at and not self.wants_stop:
+            self.left_at = signum
+            return ""
         if signum == signal.SIGTERM:
             # Slurm, systemd and timeout(1) may send it twice: the second one does not extend the ranks' time.
             again, self.terminated = self.terminated, True
@@ -176,6 +207,8 @@ class JobSignals:
         self._stop_asked_at = now
         self._asked = asked
         reason = SIGTERM if self.terminated else CTRL_C
+        if self._sender:
+            reason += f" ({self._sender})"
         interrupt = not self.terminated
         # With this flag, the coordinator gives the ranks the job's own time to save.
         preempted = self.grace is None

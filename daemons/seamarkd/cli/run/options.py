@@ -287,7 +287,8 @@ _OPTIONS = (
         help="The workers' Python. Default: PYTHON_EXEC, or the one that runs seamark.",
     ),
     click.option("-m", "--module", is_flag=True, envvar=pet("--module"), help="SCRIPT is a module, as in python -m."),
-    click.option("--attach", metavar="JOB", help="Follow this running job of the cluster instead of starting one."),
+    click.option("--detach", is_flag=True, help="Submit the job to the cluster, and return at once."),
+    click.option("--attach", metavar="JOB", help="Watch this job of the cluster. Ctrl-C leaves it running."),
     click.option("-q", "--quiet", is_flag=True, help="Print only Seamark's own lines, not what the ranks write."),
     click.option(
         "--verbose",

@@ -16,21 +16,9 @@ from typing import Literal, cast, get_args
 import click
 
 from seamark._base.environment import (
-    AUTO_RESUME,
     CHECKPOINT_DIR,
     CHOSEN_THREADS,
     COMMAND,
-    DRILL,
-    EARLIER_MASTERS,
-    FIRST_JOB,
-    FROM_SCRATCH,
-    PARENT_STEP,
-    REQUIRE_RESUME,
-    RESTARTS_ASKED,
-    RESUME_FROM,
-    RESUME_STEP,
-    SEPARATE_STDERR,
-    SKIP_STEPS,
     VIRTUAL_LOCAL_RANK,
     WORKER,
 )
@@ -42,6 +30,7 @@ from seamark._base.unknown_variables import unknown_variables
 from seamark._objects.credentials import FIRST_ACCESS
 from seamark._objects.locations import problem_with
 from seamark._protocol.messages import CoordinatorStatus, StatusRequest
+from seamarkd.common.stored_variables import OF_OPTIONS
 from seamarkd.config.loading import VARIABLES
 from seamarkd.config.slots import Gpus, find_gpus, visible_devices
 from seamarkd.remote.client import ask_coordinator
@@ -50,22 +39,6 @@ Counted = Literal["gpu", "cpu", "auto", "xpu"]
 MAX_WORKERS = 1_000
 VISIBLE = "CUDA_VISIBLE_DEVICES"
 COUNT_DEVICES = "import torch; print(torch.{}.device_count())"
-OF_OPTIONS = (
-    VIRTUAL_LOCAL_RANK,
-    SEPARATE_STDERR,
-    RESTARTS_ASKED,
-    AUTO_RESUME,
-    REQUIRE_RESUME,
-    DRILL,
-    PARENT_STEP,
-    RESUME_FROM,
-    RESUME_STEP,
-    SKIP_STEPS,
-    FROM_SCRATCH,
-    FIRST_JOB,
-    EARLIER_MASTERS,
-)
-"""The variables that options or a new master set. A job never inherits them from the environment of its command."""
 
 
 class WorkerCount(click.ParamType["int | Counted"]):
@@ -180,13 +153,7 @@ def worker_environment(
     env = dict(environ)
     # This environment variable may contain the password of the cluster's database.
     env.pop("SEAMARK_COORDINATOR_DATABASE", None)
-    for number, assignment in enumerate(assignments, 1):
-        name, equals, value = assignment.partition("=")
-        if not equals or not name:
-            # The message does not quote the text, which may be a secret.
-            what = "name" if equals else "="
-            raise click.UsageError(f"--env number {number} has no {what}: write NAME=VALUE")
-        env[name] = value
+    env |= assigned_variables(assignments)
     for warning in unknown_variables(env, VARIABLES):
         click.echo(f"warning: {warning}", err=True)
     try:
@@ -203,3 +170,16 @@ def worker_environment(
     for name in (*OF_OPTIONS, COMMAND, WORKER, CHOSEN_THREADS, FIRST_ACCESS):
         env.pop(name, None)
     return env | ({VIRTUAL_LOCAL_RANK: "1"} if virtual_local_rank else {})
+
+
+def assigned_variables(assignments: Sequence[str]) -> dict[str, str]:
+    """Returns the variables of ``--env``. Raises click.UsageError if an assignment has no name or no ``=``."""
+    env = {}
+    for number, assignment in enumerate(assignments, 1):
+        name, equals, value = assignment.partition("=")
+        if not equals or not name:
+            # The message does not quote the text, which may be a secret.
+            what = "name" if equals else "="
+            raise click.UsageError(f"--env number {number} has no {what}: write NAME=VALUE")
+        env[name] = value
+    return env

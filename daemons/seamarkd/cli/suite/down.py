@@ -15,6 +15,7 @@ from seamark._protocol.messages import CoordinatorStatus, JobStatus, StatusReque
 from seamarkd.agent.host.leftovers import without_agents
 from seamarkd.cli.checks.config_mismatch import unix_addresses
 from seamarkd.cli.options import config_option
+from seamarkd.cli.sender import sender
 from seamarkd.cli.suite.installation import forget
 from seamarkd.cli.suite.programs import (
     DOWN_TIMEOUT,
@@ -151,9 +152,8 @@ def _stop_all(settings: Settings, *, no_save: bool) -> None:
         jobs = running()
         for job in jobs:
             click.echo(f"stopping job {job}")
-            coordinator.ask(
-                partial(StopJob, job=job, reason="seamark down", no_save=no_save), JobStatus, ANSWER_TIMEOUT
-            )
+            request = partial(StopJob, job=job, reason=f"seamark down ({sender()})", no_save=no_save)
+            coordinator.ask(request, JobStatus, ANSWER_TIMEOUT)
         deadline = time.monotonic() + DOWN_TIMEOUT
         while jobs and time.monotonic() < deadline:
             time.sleep(POLL)

@@ -176,6 +176,7 @@ def _check_options(script: str, run_options: dict[str, Any], *, is_command: bool
         raise click.UsageError(f"{script}: no such script (current directory: {Path.cwd()}); use -m for a module")
     refused = {
         "--attach: verify starts jobs of its own": run_options["attach"],
+        "--detach: verify waits for its jobs": run_options["detach"],
         "--nnodes: verify runs on this host alone": run_options["nnodes"][0] > 1,
         "--no-python: verify has to run the script in Python": given_options().no_python,
         "--independent: verify compares ranks that train together": run_options["independent"],

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 
+from msgspec.structs import replace
+
 from seamark._base.shortening import listed
 from seamark._protocol.messages import JobDetails, JobSpec, SlotHolder
 from seamarkd.common.counts import counted
@@ -29,7 +31,7 @@ def details_of_all(cluster: Cluster, now: float) -> dict[str, JobDetails]:
 
 
 def _details(job: Job) -> JobDetails:
-    return JobDetails(job.origin.submitter, job.origin.began_at, finished=_finished(job))
+    return JobDetails(job.origin.submitter, job.origin.began_at, finished=_finished(job), command=job.origin.command)
 
 
 def _finished(job: Job) -> list[str]:
@@ -40,9 +42,7 @@ def _finished(job: Job) -> list[str]:
 
 def _with_holders(cluster: Cluster, now: float, job: Job) -> JobDetails:
     lacks = lacking(job.spec, cluster.free(now, job), _sizes(cluster, job))
-    return JobDetails(
-        job.origin.submitter, job.origin.began_at, sum(lacks.values()), _holders(cluster, job, lacks)[:HOLDERS]
-    )
+    return replace(_details(job), lacks=sum(lacks.values()), holders=_holders(cluster, job, lacks)[:HOLDERS])
 
 
 def _sizes(cluster: Cluster, job: Job) -> dict[str, int]:

@@ -35,10 +35,13 @@ from seamark._protocol.messages import (
     ResumeCheck,
     StopJob,
     StopWorkers,
+    Submission,
+    SubmissionRequest,
     SubmitJob,
 )
 from seamarkd.common.effects import Send
 from seamarkd.common.jobs import ENDED, LATE
+from seamarkd.common.one_account import serves_one_account
 from seamarkd.common.worker_exits import preemption_grace
 from seamarkd.coordinator.handlers.found_states import place_to_read
 from seamarkd.coordinator.handlers.job_details import details_of_all
@@ -113,6 +116,8 @@ class UserRequests:
         job.saves.unread = place_to_read(spec)
         job.origin.commands = {request.submission: request.host} if request.host else {}
         job.origin.submitter, job.origin.began_at = request.submitter, now + cluster.unix_offset
+        job.origin.resume = request.resume
+        job.origin.variables = request.variables
         log.info("a job was submitted", extra={"job": spec.name, "user": guest or request.submitter or "unknown"})
         job.followers[route] = now + FOLLOW_FOR
         durable: list[Effect] = [*self._forget_oldest(), persist(job, fresh=True, kept=kept)]
@@ -151,6 +156,8 @@ class UserRequests:
         cluster, spec = self._cluster, request.spec
         if (cluster.trouble and cluster.outlives_job) or cluster.suspended:
             return "READ_ONLY", f"no new jobs now: {cluster.trouble or SUSPENDED}"
+        if cluster.account and not guest and request.submitter not in ("", cluster.account):
+            return "BAD_REQUEST", serves_one_account(cluster.account, request.submitter)
         if known is not None and known.origin.user != guest:
             return "NAME_TAKEN", f"another user has a job named {spec.name}: give this one another name with --name"
         if known is not None and known.state not in ENDED:
@@ -224,6 +231,22 @@ class UserRequests:
         """Sends the job's status now, and after each change for a while."""
         job.followers[route] = now + FOLLOW_FOR
         return [Send(route, status(job, now, request.request))]
+
+    def submission(self, now: float, route: bytes, job: Job, request: SubmissionRequest) -> list[Effect]:
+        """Answers with what is needed to submit a stopped job again."""
+        name = job.spec.name
+        origin = job.origin
+        if job.state not in ENDED:
+            why = f"job {name} has not ended: follow it with seamark run --attach {shell_word(name)}"
+        elif job.state == "SUCCEEDED":
+            why = f"job {name} has succeeded, so there is nothing to resume"
+        elif origin.variables is None:
+            why = f"the cluster has no record of the environment of job {name}: run its command again"
+        else:
+            has_started = job.generation >= 0
+            found = Submission(request.request, job.spec, origin.variables, origin.resume, job.data.books, has_started)
+            return [Send(route, found)]
+        return [Send(route, Refused(request.request, "BAD_REQUEST", why, name))]
 
     def incidents(self, now: float, route: bytes, job: Job, request: IncidentsRequest) -> list[Effect]:
         """The latest incidents of a job, and the verdicts on its resumes."""

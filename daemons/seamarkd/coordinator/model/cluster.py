@@ -152,6 +152,8 @@ class Cluster:
         """Why the database can't be written now. New jobs are refused with this reason."""
         self.outlives_job = True
         """False if the coordinator ends with its only job. No successor then needs its records to continue that job."""
+        self.account = ""
+        """The login name under which a standing cluster runs the jobs of all but guests; empty for other clusters."""
         self.suspended = False
         """Whether the coordinator's host is shutting down, in which case no job is started."""
         self.standalone = False

@@ -68,6 +68,8 @@ EXPECTED = {
     "RecoveredEvent": NO_RECEIVER_ACCEPTS,
     "ReplicaQuorumEvent": NO_RECEIVER_ACCEPTS,
     "SubmitJob": "coordinator: operator guest",
+    "SubmissionRequest": "coordinator: operator guest",
+    "Submission": NO_RECEIVER_ACCEPTS,
     "FollowJob": "coordinator: node operator guest",
     "JobStatus": NO_RECEIVER_ACCEPTS,
     "StopJob": "coordinator: operator guest",

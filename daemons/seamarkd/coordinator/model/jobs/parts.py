@@ -48,6 +48,10 @@ class Origin(Struct):
     """Unix time of the submission; -1 if it is not known."""
     commands: dict[str, str] = field(default_factory=dict)
     """By submission id: the host of a command, if the job's command is started on each host (``user_requests.py``)."""
+    command: str = ""
+    """See ``JobDetails.command``."""
+    resume: messages.Resume = ""
+    variables: messages.StoredVariables | None = None
 
 
 class Texts(Struct):

@@ -16,9 +16,11 @@ from seamark._protocol.messages import (
     Incident,
     JobSpec,
     Note,
+    Resume,
     Slot,
     StepLoss,
     StoreAddress,
+    StoredVariables,
 )
 from seamarkd.common.host_clock import HostClock
 from seamarkd.common.jobs import ENDED
@@ -60,6 +62,9 @@ PLACES = {
     "commands": "origin.commands",
     "submitter": "origin.submitter",
     "began_at": "origin.began_at",
+    "command": "origin.command",
+    "resume": "origin.resume",
+    "variables": "origin.variables",
     "checkpoint": "saves.checkpoint",
     "disks": "saves.disks",
     "unread": "saves.unread",
@@ -186,6 +191,9 @@ class JobRecord(Struct, frozen=True, rename=_STORED_NAMES):
     failed_shard_lines: list[str] = []
     firewall_notice: str = ""
     has_ended_unseen: bool = False
+    command: str = ""
+    resume: Resume = ""
+    variables: StoredVariables | None = None
 
 
 def _stored_fields(job: Job) -> Iterator[tuple[str, Struct, str]]:
