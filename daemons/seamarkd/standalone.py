@@ -268,6 +268,11 @@ class JoinedAgent(EmbeddedDaemons):
         if self._shell is not None:
             self._call_soon(self._shell.skip_saves)
 
+    def kill_ranks(self) -> None:
+        """Kills this host's ranks, which the other hosts then treat as lost."""
+        if self._shell is not None:
+            self._call_soon(self._shell.kill_workers)
+
     def open_memory(self) -> tuple[JobSpec, int] | None:
         """Returns the job as its master has ordered it, with a descriptor of its memory."""
         if self._shell is None or self._loop.is_closed():

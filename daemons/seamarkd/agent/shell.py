@@ -238,6 +238,12 @@ class AgentShell:
         for job, _ in self._jobs.items():
             self._tasks.spawn(self._stopper.skip_save(job))
 
+    def kill_workers(self) -> None:
+        """Kills the workers of this node, which drains, without waiting for the end of their time to save."""
+        for job, running in self._jobs.items():
+            for incarnation in running.workers:
+                self._tasks.spawn(self._stopper.end_worker(job, incarnation, 0.0))
+
     async def open_memory(self) -> tuple[JobSpec, int] | None:
         """Returns the first job that has memory here, with a descriptor of it that the caller has to close."""
         for job, running in self._jobs.items():

@@ -4,10 +4,12 @@ import json
 import os
 import re
 import signal
+import time
 
 import pytest
 
 from seamark._protocol.messages import ALL_RESTARTED
+from seamarkd.cli.run.job_signals import KILL_AFTER
 from seamarkd.common.worker_exits import longest_stop
 from seamarkd.standalone import STOP_TIMEOUT
 from support.host_commands import IN_POD, finish, hosts_of_a_job, said, unused_ports
@@ -270,6 +272,23 @@ def test_a_user_still_ends_all_commands(pod, how):
         (master if how.endswith("master") else other).job.send_signal(signal.SIGINT)
     assert [each.job.wait(60) for each in (master, other)] == [130, 130]
     assert WAITS not in other.text
+
+
+@pytest.mark.parametrize("presses", [1, 2])
+def test_ctrl_c_takes_only_one_host_out_of_an_elastic_job(tmp_path, presses):
+    """Ranks that don't end at SIGTERM need the second press."""
+    script = tmp_path / "slow.py"
+    script.write_text(SLOW_TO_END)
+    with hosts_of_a_job(tmp_path, script if presses == 2 else None, SEAMARK_SAVE_TIMEOUT="600") as start:
+        master, other = running(start, "--preload=none", "--nnodes=1:2")
+        other.job.send_signal(signal.SIGINT)
+        said(other, "only this host leaves")
+        if presses == 2:
+            time.sleep(KILL_AFTER)
+            other.job.send_signal(signal.SIGINT)
+        assert other.job.wait(60) == 130, other.text
+        master.wait(lambda: master.text.count("HERE") == 2)
+        assert finish(master) == [0]
 
 
 def test_a_master_that_was_elected_is_replaced_too(pod):

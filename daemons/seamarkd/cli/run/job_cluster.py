@@ -108,8 +108,8 @@ class JobCluster:
                 own = replace(spec, name=master.job, log_dir=str(logs.resolve() / self._node))
                 try:
                     return self._follow(master, own, settings, output, grace, verbose=verbose)
-                except LeftJob:
-                    break
+                except LeftJob as left:
+                    return left.exit_code
                 except NameTaken as refusal:
                     if self._rendezvous.node_rank is not None:
                         raise self._rank_taken() from refusal

@@ -17,11 +17,12 @@ from msgspec.structs import replace
 from seamark._protocol.messages import JobSpec, JobStatus, Resume
 from seamarkd.cli.run.follower import FOLLOW_INTERVAL, Follower
 from seamarkd.cli.run.former_job import FormerJob
+from seamarkd.cli.run.job_signals import KILL_AFTER
 from seamarkd.common.host_timeout import timeout_in
 from seamarkd.common.jobs import ENDED
 from seamarkd.common.worker_exits import PREEMPTION_GRACE
 from seamarkd.config.settings import AgentSettings
-from seamarkd.exit_codes import INTERRUPTED
+from seamarkd.exit_codes import INTERRUPTED, TERMINATED
 from seamarkd.remote.errors import RefusedError, UnreachableError
 from seamarkd.standalone import JobHost, JoinedAgent
 
@@ -43,7 +44,10 @@ class Master(NamedTuple):
 
 
 class LeftJob(Exception):
-    """Raised when this host was preempted and has left the job, which continues or waits for a replacement."""
+    """Raised when this host has left the job, which continues or waits for a replacement."""
+
+    def __init__(self, exit_code: int) -> None:
+        self.exit_code = exit_code
 
 
 class NewMaster(Exception):
@@ -59,10 +63,12 @@ class NameTaken(Exception):
 
 
 class JoinedFollower(Follower):
-    """The `Follower` of a non-master host. SIGTERM removes only this host, but under srun it stops the whole job.
+    """The `Follower` of a non-master host. SIGTERM removes only this host, and so does Ctrl-C in an elastic job.
+
+    Under srun, both stop the whole job.
 
     Attributes:
-        is_leaving: whether this host has got SIGTERM or a preemption notice, and must not join another master.
+        is_leaving: whether a signal or a preemption notice removes this host, which must not join another master.
         former: the job of a lost master whose memory this host keeps. `take_part` offers it, and may replace it.
     """
 
@@ -71,10 +77,13 @@ class JoinedFollower(Follower):
     _keeps_memory = False
     _is_between_masters = False
     _is_master_preempted = False
+    _is_job_stopping = False
     _limit_save: Callable[[], None] | None = None
     """Restores the time limit of the emergency checkpoint, once this host has an agent."""
     _is_interrupted = False
     """Whether Ctrl-C was pressed between two masters."""
+    _ctrl_c_at: float | None = None
+    """When Ctrl-C has told this host to leave."""
     _no_successor = ""
     """Why no master has followed the one that has left, once the time for that is over."""
 
@@ -105,6 +114,7 @@ class JoinedFollower(Follower):
         self._signals.runs_daemons = False
         self._has_snapshots = False
         self._environment = spec.env
+        self._is_elastic = spec.min_nodes < spec.max_nodes
         code = self.run(spec, "", "", "", host.node)
         if self._no_successor:
             raise UnreachableError(
@@ -149,7 +159,7 @@ class JoinedFollower(Follower):
                 if isinstance(message, JobStatus) and message.state in ENDED:
                     return message
             self._print(f"seamark: {self._host.node} has left the job; the same command joins it again")
-            raise LeftJob from None
+            raise LeftJob(self._code_of_leaving) from None
         if status.awaits_master and not self._must_end:
             self._wait_for_successor()
             return replace(status, result=f"the master was preempted, and {self._end_of_wait}")
@@ -160,6 +170,10 @@ class JoinedFollower(Follower):
         if self._no_successor:
             return "no new one has appeared"
         return "Ctrl-C has ended the wait for a new one" if self._is_interrupted else "then this host was preempted too"
+
+    @property
+    def _code_of_leaving(self) -> int:
+        return TERMINATED if self._ctrl_c_at is None else INTERRUPTED
 
     @property
     def _must_end(self) -> bool:
@@ -202,6 +216,7 @@ class JoinedFollower(Follower):
 
     def _show(self, status: JobStatus) -> None:
         self._has_snapshots = status.tracked
+        self._is_job_stopping = status.state == "STOPPING"
         self._is_master_preempted = status.awaits_master
         if status.awaits_master:
             # The agent frees it when the job has stopped.
@@ -224,7 +239,7 @@ class JoinedFollower(Follower):
         self._follow_master(is_gone=is_silent or self._is_master_preempted)
         if self.is_leaving:
             self._agent.farewell = None if is_silent else self._farewell
-            raise LeftJob
+            raise LeftJob(self._code_of_leaving)
         # The snapshots stay in memory while the master is silent, because a partition may heal.
         if is_silent and self._is_successor(self._find_master()):
             self._keep_memory()
@@ -252,10 +267,28 @@ class JoinedFollower(Follower):
             self.is_leaving = True
         elif self._is_between_masters:
             self._is_interrupted |= signum == signal.SIGINT
+        elif signum == signal.SIGINT and self._leaves_at_ctrl_c:
+            self._leave_at_ctrl_c(time.monotonic())
         else:
             super()._on_signal(signum, frame)
         if self._must_end and self._limit_save:
             self._limit_save()
+
+    @property
+    def _leaves_at_ctrl_c(self) -> bool:
+        goes_on = self._is_elastic and not (self._is_job_stopping or self._host.rendezvous.under_srun)
+        return goes_on or self._ctrl_c_at is not None
+
+    def _leave_at_ctrl_c(self, now: float) -> None:
+        if self._ctrl_c_at is None:
+            self._ctrl_c_at = now
+            self._farewell = ("its command has got Ctrl-C", self._farewell[1])
+            self.is_leaving = True
+            self._print(
+                f"Ctrl-C: only this host leaves the job. After {KILL_AFTER:g} s, another Ctrl-C kills its ranks"
+            )
+        elif now - self._ctrl_c_at >= KILL_AFTER and self._limit_save is not None:
+            self._agent.kill_ranks()
 
     def _watch_for_notice(self) -> contextlib.AbstractContextManager[object]:
         if not self._notice_source:
