@@ -43,7 +43,7 @@ class PastJob(msgspec.Struct):
         checks: the latest verdicts on the job's resumes, and its first difference.
         continues_from: the step at which the job has resumed the state of an earlier one; 0 if it has not.
         protected_step: its last step under ``--auto-resume`` or ``track``; 0 if there is none, or it is not known.
-        arguments: those of its script; None if they may have a secret, or can't be stored.
+        arguments: those of its script, as ``stored_arguments`` returns them; None if they are not known.
     """
 
     run: str

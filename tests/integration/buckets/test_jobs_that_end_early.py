@@ -72,8 +72,8 @@ def test_a_tracked_job_that_is_stopped_at_once_names_the_step(tmp_path):
 @pytest.mark.parametrize("which", ["as it was", "with this job's arguments"])
 def test_the_commands_for_a_run_with_other_arguments_continue_it(tmp_path, script, which):
     location = str(tmp_path / "the saves")
-    step = preempted_at(location, script, "--note", NOTE)
-    with Machine(location, script=(script, "--note", f"{NOTE}?"), ranks=1, every=None) as machine:
+    step = preempted_at(location, script, "--note", NOTE, "--size", "1")
+    with Machine(location, script=(script, "--note", NOTE, "--size", "2"), ranks=1, every=None) as machine:
         machine.wait(lambda: "job train-" in machine.text)
         machine.job.terminate()
         machine.job.wait(90)

@@ -12,7 +12,6 @@ from seamark._auto.record.events import RunRecord, TrainingStarted
 from seamark._auto.record.parent import find_parent
 from seamark._base.exceptions import RestartAbort
 from seamarkd.cli.run.earlier_states import StoppedRun, lines_about, read_directory
-from seamarkd.cli.run.next_command import storable_arguments
 from support.coordinator_bench import spec
 
 ARGV = ["/code/train.py", "--lr", "1"]
@@ -133,9 +132,8 @@ def test_the_lines_have_the_difference_and_both_commands(before, now, difference
     assert ": seamark run --resume-from /r --auto-resume t.py" in from_it
 
 
-def test_a_secret_is_neither_stored_nor_printed():
+def test_a_secret_is_not_printed():
     argv = ["/t.py", "--wandb-key", "s3cret"]
-    assert storable_arguments(argv) is None
     assert "s3cret" not in " ".join(lines_about(StoppedRun("/r", 12, [], []), ["seamark", "run", *argv], argv))
 
 

@@ -152,6 +152,6 @@ def test_the_last_save_is_shown_until_it_is_complete() -> None:
 
 
 def test_the_command_is_quoted_and_has_no_secret() -> None:
-    assert command_line(["/bin/seamark", "run", "a b.py"]) == "seamark run 'a b.py'"
-    for secret in ("--env=A=b", "--hub_token=b", "postgresql://a:b@c/d"):
-        assert command_line(["seamark", "run", secret]) == ""
+    assert command_line(["/bin/seamark", "run", "a b.py"], 1) == "seamark run 'a b.py'"
+    argv = ["seamark", "run", "--env=A=b", "--name", "x7y7", "t.py", "--hub_token=b", "postgresql://a:b@c/d"]
+    assert command_line(argv, 3) == "seamark run --env=A=<hidden> --name x7y7 t.py --hub_token=<hidden> <hidden>"

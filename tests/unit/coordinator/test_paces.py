@@ -65,9 +65,9 @@ def test_a_job_without_a_spare_stays_and_moves_when_there_is_one():
 @pytest.mark.parametrize(
     ("given", "shown"),
     [
-        ("t.py --hub_token hf_1 --max_new_tokens 5", "t.py --hub_token '***' --max_new_tokens 5"),
-        ("t.py --api-key=k db.password=p lr=1", "t.py '--api-key=***' 'db.password=***' lr=1"),
-        ("t.py --use-token --data s3://a:b@c/d", "t.py --use-token --data 's3://a:***@c/d'"),
+        ("t.py --hub_token hf_1 --max_new_tokens 5", "t.py --hub_token <hidden> --max_new_tokens 5"),
+        ("t.py --api-key=k db.password=p lr=1", "t.py --api-key=<hidden> db.password=<hidden> lr=1"),
+        ("t.py --use-token --data s3://a:b@c/d", "t.py --use-token --data <hidden>"),
     ],
 )
 def test_the_command_line_is_told_without_secrets(given, shown):

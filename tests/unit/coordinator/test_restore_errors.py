@@ -79,9 +79,10 @@ def test_the_cure_keeps_what_the_job_already_leaves_out() -> None:
 )
 def test_the_suggested_command_has_no_option_against_its_cure(given: str, added: str, expected: str) -> None:
     argv = f"/bin/seamark run {given} train.py --drill".split()
-    assert command_line(with_options(argv, 2, added.split())) == f"seamark run {expected} train.py --drill"
+    assert command_line(with_options(argv, 2, added.split()), 2) == f"seamark run {expected} train.py --drill"
 
 
-def test_a_command_with_another_variable_is_not_shown() -> None:
+def test_the_value_of_another_variable_is_not_shown() -> None:
     argv = ["seamark", "run", "--env", "HF=abc", "train.py"]
-    assert command_line(with_options(argv, 1, ["--env", "SEAMARK_LEAVE_OUT=a"])) == ""
+    line = command_line(with_options(argv, 1, ["--env", "SEAMARK_LEAVE_OUT=a"]), 1)
+    assert line == "seamark run --env SEAMARK_LEAVE_OUT=a --env HF=<hidden> train.py"

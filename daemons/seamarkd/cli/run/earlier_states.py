@@ -23,8 +23,8 @@ from seamark._base import urls
 from seamark._base.environment import AUTO_RESUME, CHECKPOINT_DIR, FROM_SCRATCH, PARENT_STEP, RESUME_FROM
 from seamark._base.exceptions import RestartAbort
 from seamark._base.job_settings import TRAINER_DIR
-from seamark._base.passwords import without_secrets
-from seamark._base.shell import shell_command, shell_word
+from seamark._base.secret_values import has_digest, shown_arguments, stored_arguments
+from seamark._base.shell import shell_word
 from seamark._base.shortening import listed, shortened
 from seamark._base.shown_paths import shown_path
 from seamark._checkpoint_files.files import names_in
@@ -51,6 +51,7 @@ class StoppedRun(NamedTuple):
 
     Attributes:
         arguments: its ``JobSpec.argv`` behind the script; None if they are not known, or are not all that differs.
+            A long value that this job does not have too is only a digest.
         others: the directories of further such runs.
         is_in_output: whether its state is in a trainer's output directory, which this job may use too.
     """
@@ -144,7 +145,8 @@ def lines_about(stopped: StoppedRun, command: Sequence[str], argv: Sequence[str]
     if stopped.arguments is not None:
         how = f"with other arguments ({_difference(stopped.arguments, arguments)})"
         without_arguments = with_options(command, script_words, [])[: -len(arguments) or None]
-        original = command_line([*without_arguments, *stopped.arguments])
+        words = [*without_arguments, *stopped.arguments]
+        original = command_line(words, script_words - len(arguments) + len(stopped.arguments))
     unless = ", unless its trainer has the same output directory" if stopped.is_in_output else ""
     yield (
         f"note: the same script has an unfinished run at step {stopped.step} in {place}, {how}. This job begins a new "
@@ -152,15 +154,15 @@ def lines_about(stopped: StoppedRun, command: Sequence[str], argv: Sequence[str]
     )
     if original:
         yield f"  as it was: {original}"
-    from_it = command_line(with_options(command, script_words, ["--resume-from", place]))
+    from_it = command_line(with_options(command, script_words, ["--resume-from", place]), script_words)
     yield f"  with this job's arguments: {from_it or f'add --resume-from {shell_word(place)}'}"
     if stopped.others:
         yield f"  older unfinished runs: {listed(map(shown_path, stopped.others))}"
 
 
 def _difference(before: Sequence[str], now: Sequence[str]) -> str:
-    before = without_secrets(before)
-    now = without_secrets(now)
+    shown_before = shown_arguments(before)
+    shown_now = shown_arguments(now)
     changes = []
     for kind, start, end, new_start, new_end in difflib.SequenceMatcher(None, before, now).get_opcodes():
         if kind == "equal":
@@ -168,12 +170,10 @@ def _difference(before: Sequence[str], now: Sequence[str]) -> str:
         # A value says little without its option.
         is_value = kind == "replace" and start > 0 and before[start - 1].startswith("-")
         context = int(is_value and not before[start].startswith("--"))
-        old = shell_command(before[start - context : end])
-        new = shell_command(now[new_start - context : new_end])
+        old = " ".join(shown_before[start - context : end])
+        new = " ".join(shown_now[new_start - context : new_end])
         changes.append(f"{old} before, {new} now" if old and new else f"{new} is new" if new else f"{old} is gone")
-    text = "; ".join(changes)
-    # The output is often logged.
-    return shortened(text, LONGEST_DIFFERENCE) if text and command_line(["seamark", *now]) else "not shown here"
+    return shortened("; ".join(changes), LONGEST_DIFFERENCE)
 
 
 def _location_of(spec: JobSpec) -> str:
@@ -233,11 +233,17 @@ def _arguments_of(run: str, spec: JobSpec) -> list[str] | None:
     """Returns the arguments with which this job's command would have the identity of ``run``, if they are known."""
     location = _location_of(spec)
     identity = os.path.basename(run).partition(".")[0]
+    known = dict(zip(stored_arguments(spec.argv[1:]), spec.argv[1:], strict=True))
     with contextlib.suppress(OSError, StateError):
         history = job_history.beside_checkpoints(location) if location else job_history.on_this_host()
         for job in reversed(job_history.read(history, job_history.run_id(identity, location or spec.cwd))):
-            if job.arguments is not None and names.identity_of([spec.argv[0], *job.arguments], spec.env) == identity:
-                return job.arguments
+            if job.arguments is None:
+                continue
+            arguments = [known.get(word, word) for word in job.arguments]
+            is_same_task = names.identity_of([spec.argv[0], *arguments], spec.env) == identity
+            # The identity of arguments with a digest can't be computed.
+            if is_same_task or (arguments != spec.argv[1:] and any(map(has_digest, arguments))):
+                return arguments
     return None
 
 

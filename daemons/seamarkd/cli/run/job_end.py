@@ -32,16 +32,16 @@ class Command:
         return flag in self.argv[: self._script_at]
 
     def line_without_flags(self, flags: Sequence[str]) -> str:
-        """Returns the line without these flags of Seamark; empty if it should not be shown."""
+        """Returns the line without these flags of Seamark; empty if it is too long."""
         own = [word for word in self.argv[: self._script_at] if word not in flags]
-        return command_line([*own, *self.argv[self._script_at :]])
+        return command_line([*own, *self.argv[self._script_at :]], self.script_words)
 
     def as_suggested(self, note: Note) -> str:
         """Returns the line with the options that ``note`` suggests; empty if there are none."""
         if not note.options:
             return ""
         argv = with_half_batch(self.argv, self.script_words) if note.code == messages.SMALLER_BATCH else self.argv
-        return command_line(with_options(argv, self.script_words, note.options))
+        return command_line(with_options(argv, self.script_words, note.options), self.script_words)
 
     @property
     def _script_at(self) -> int:

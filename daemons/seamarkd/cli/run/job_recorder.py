@@ -8,14 +8,17 @@ import threading
 import time
 from collections.abc import Callable
 
+import msgspec
+
 from seamark._auto.record import names
 from seamark._base.environment import AUTO_RESUME, CHECKPOINT_DIR
+from seamark._base.secret_texts import SecretTexts
+from seamark._base.secret_values import stored_arguments
 from seamark._base.urls import is_url
 from seamark._protocol.messages import FollowJob, Incidents, IncidentsRequest, JobSpec, JobStatus, Report, ReportRequest
 from seamarkd.cli import job_history
 from seamarkd.cli.job_history import PastJob
 from seamarkd.cli.run.follower import Follower
-from seamarkd.cli.run.next_command import storable_arguments
 from seamarkd.common.jobs import ENDED
 from seamarkd.errors import StateError
 from seamarkd.remote.client import STATUS_TIMEOUT, DaemonClient
@@ -42,6 +45,8 @@ class JobRecorder:
         self._location = given if AUTO_RESUME in spec.env or is_url(given) else ""
         self._changed, self._has_ended = threading.Event(), threading.Event()
         self._thread = threading.Thread(target=self._record, name="seamark-history", daemon=True)
+        self._secrets = SecretTexts()
+        self._secrets.add_job(spec.env, spec.argv[1:])
         self._sign: object = None
         self._has_earlier_jobs = False
 
@@ -115,12 +120,14 @@ class JobRecorder:
             checks=incidents.checks,
             continues_from=status.checks.continues_from if status.checks else 0,
             protected_step=status.step if status.tracked else 0,
-            arguments=storable_arguments(self._spec.argv),
+            arguments=stored_arguments(self._spec.argv[1:]),
         )
 
     def _write(self, job: PastJob | None) -> None:
         if job is None:
             return
+        # The error of a script may quote a secret.
+        job = msgspec.convert(self._secrets.masked(msgspec.to_builtins(job)), PastJob)
         job_history.write(here := job_history.on_this_host(), job)
         if not self._location:
             return

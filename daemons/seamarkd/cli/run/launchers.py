@@ -10,8 +10,8 @@ from pathlib import Path
 import click
 from click.core import ParameterSource
 
-PROGRAM = "seamark._program"
-"""The module that a worker runs for ``--no-python`` or a command. It starts the user's program."""
+from seamarkd.common.jobs import PROGRAM as PROGRAM
+
 OPTIONS_FOR_RANKS = ("nproc_per_node", "gpu_binding", "cpu_binding", "independent", "virtual_local_rank")
 
 

@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
+import itertools
 import os
 import re
 from collections.abc import Iterator, Sequence
 
 from seamark._base.job_settings import LEAVE_OUT
 from seamark._base.passwords import without_passwords
-from seamark._base.shell import shell_command
+from seamark._base.secret_values import HIDDEN, shown_line
+from seamark._base.shell import shell_word
 
 LONGEST_COMMAND = 1_000
-MAY_BE_SECRET = re.compile(rf"--env\b(?![ =](\$?')?{LEAVE_OUT}=)|(token|key|secret|password)[ =]", re.IGNORECASE)
 ONCE = ("--from-scratch", "--drill")
 """The flags that would delete the state, or bring back the failure after a restore."""
 BATCH_OPTION = re.compile(r"((per_(device|gpu)|device|micro|train)_)*(batch(_?size)?|bs)")
@@ -19,24 +20,25 @@ ACCUMULATION_OPTION = re.compile(r"(grad(ient)?_)?accum(ulat(e|ion))?(_grad)?(_(
 """Match the usual names of a script's options for the batch size of a rank, and for the batches of an update."""
 
 
-def command_line(argv: Sequence[str]) -> str:
-    """Returns ``argv`` as a shell-quoted command line.
+def command_line(argv: Sequence[str], script_words: int) -> str:
+    """Returns ``argv`` as a line for a shell, or an empty string if it is too long.
 
-    Returns an empty string if the command is too long, or if it may contain a secret, since the output is often logged.
+    The last ``script_words`` are the script and its arguments. Their possible secrets are hidden, and so are the values
+    of ``--env``, since the output is often logged.
     """
     program = os.path.basename(argv[0])
-    text = shell_command(["seamark" if program.endswith(".py") else program, *argv[1:]])
-    return "" if len(text) > LONGEST_COMMAND or MAY_BE_SECRET.search(text) or without_passwords(text) != text else text
+    start = len(argv) - script_words
+    own = itertools.starmap(_shown_option, itertools.pairwise(argv[:start]))
+    text = " ".join([shell_word("seamark" if program.endswith(".py") else program), *own, shown_line(argv[start:])])
+    return "" if len(text) > LONGEST_COMMAND else text
 
 
-def storable_arguments(argv: Sequence[str]) -> list[str] | None:
-    """Returns the arguments in a job's ``argv`` for its history; None if they may have a secret, or are no text."""
-    arguments = list(argv[1:])
-    try:
-        "".join(arguments).encode()
-    except UnicodeEncodeError:
-        return None
-    return arguments if command_line(["seamark", *arguments]) else None
+def _shown_option(before: str, word: str) -> str:
+    option = "--env=" if word.startswith("--env=") else ""
+    name = word.removeprefix(option).partition("=")[0]
+    if (option or before == "--env") and name != LEAVE_OUT.name:
+        return shell_word(f"{option}{name}=") + HIDDEN
+    return shell_word(without_passwords(word))
 
 
 def with_options(argv: Sequence[str], script_words: int, options: Sequence[str]) -> list[str]:

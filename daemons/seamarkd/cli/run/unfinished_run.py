@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from seamarkd.cli.records import Source, stored_job
+from seamarkd.common.jobs import stored_command
 from seamarkd.errors import DatabaseFileError
 from seamarkd.remote.errors import RefusedError
 from seamarkd.standalone_jobs import running_coordinator
@@ -26,7 +27,7 @@ def unfinished_run(home: Path, stem: str, argv: Sequence[str], cwd: str) -> str:
             continue
         try:
             with stored_job(name, Source(run)) as (record, database, _):
-                if (record.spec.argv, record.spec.cwd) == (list(argv), cwd):
+                if stored_command(record.spec.argv) == stored_command(argv) and record.spec.cwd == cwd:
                     return name if record.state != "SUCCEEDED" and database.datasets(name) else ""
         except (DatabaseFileError, RefusedError):
             continue  # Another command uses the file, a newer release wrote it, or the job was never submitted.

@@ -6,12 +6,10 @@ import math
 from collections.abc import Callable
 from contextlib import suppress
 
-from seamark._base.environment import COMMAND, LEAVE_SLOW_HOSTS
-from seamark._base.passwords import without_secrets
-from seamark._base.shell import shell_command
+from seamark._base.environment import LEAVE_SLOW_HOSTS
 from seamark._protocol.messages import JobProgress, Pace, PaceRequest
 from seamarkd.common.effects import Send
-from seamarkd.common.jobs import ENDED
+from seamarkd.common.jobs import ENDED, shown_command
 from seamarkd.coordinator.model.cluster import Cluster
 from seamarkd.coordinator.model.effects import Effect
 from seamarkd.coordinator.model.jobs.job import Job
@@ -69,14 +67,11 @@ class Paces:
     def answer(self, now: float, route: bytes, job: Job, request: PaceRequest) -> list[Effect]:
         """Answers a ``PaceRequest`` with the job's step times, losses and command line."""
         pace, spec = job.pace, job.spec
-        # The module before a command is Seamark's own, which starts it.
-        words = spec.argv[1:] if COMMAND in spec.env else ["-m", *spec.argv] if spec.module else spec.argv
-        command = shell_command(without_secrets(words))
         computes = {member: rank.compute.now for member, rank in pace.ranks.items() if rank.dates}
         answer = Pace(
             request.request,
             spec.name,
-            command,
+            shown_command(spec),
             pace.curve.points,
             list(pace.moves),
             computes,

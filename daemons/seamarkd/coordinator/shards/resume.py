@@ -22,6 +22,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from seamark._protocol.messages import Dataset, Resume
+from seamarkd.common.jobs import stored_command
 from seamarkd.coordinator.shards.ledger import Account, ShardRow, ShardState
 from seamarkd.coordinator.shards.retry import Budgets
 
@@ -136,7 +137,7 @@ def refusal(before: SavedDataset, changed: str) -> str:
 def notice(earlier: PreviousRun, datasets: list[SavedDataset], argv: list[str]) -> str:
     """Tells the user what a run with this script and these arguments resumes."""
     # Other arguments may, for example, name another output directory.
-    others = "" if argv == earlier.argv else ", with other arguments"
+    others = "" if stored_command(argv) == stored_command(earlier.argv) else ", with other arguments"
     before = f"the previous run of this name ({earlier.state.lower()}{others})"
     counts = [(dataset.spec.name, count_done(dataset), dataset.spec.total) for dataset in datasets]
     if all(done == total for _, done, total in counts):

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from seamark._base.disk_space import free_bytes, is_out_of_room
 from seamarkd.common.host_clock import this_clock
-from seamarkd.common.jobs import ENDED
+from seamarkd.common.jobs import ENDED, stored_command
 from seamarkd.config.directories import private
 from seamarkd.coordinator.model.effects import DeleteJob, Persist
 from seamarkd.coordinator.model.jobs.record import on_clock, over, without_environment
@@ -29,8 +29,8 @@ class StandaloneDatabase(Database):
     If the disk has no room for that, a copy in the directory ``scratch`` answers all reads. Each write then tries to
     open the real file, and fails until that succeeds. So nothing counts as stored that is only in the copy.
 
-    It never stores the job's environment, which may have credentials: no later coordinator restarts this job, and
-    nothing would delete them after a kill.
+    It never stores the job's environment or its long arguments, which may have credentials: no later coordinator
+    restarts this job, and nothing would delete them after a kill.
 
     Raises:
         StateError: the database can't be used for another reason than a full disk.
@@ -100,7 +100,8 @@ class StandaloneDatabase(Database):
 def _without_secrets(item: Persist | DeleteJob) -> Persist | DeleteJob:
     if isinstance(item, DeleteJob):
         return item
-    return replace(item, record=replace(item.record, spec=without_environment(item.record.spec)))
+    spec = replace(without_environment(item.record.spec), argv=stored_command(item.record.spec.argv))
+    return replace(item, record=replace(item.record, spec=spec))
 
 
 def _opened(path: Path) -> Database:
