@@ -43,6 +43,7 @@ from seamark._state.loaders.resizing import RESIZING
 from seamark._state.schema import Metadata, metadata
 from seamark._state.step_size import StepSize
 from seamark._state.tracked_state import TrackedState
+from seamark._state.withheld import with_secrets
 from seamark._worker.activity.steps import STEPS, timed
 from seamark._worker.activity.updates import UPDATES
 from seamark._worker.errors.hook_errors import Unsupported, contained, has_failed
@@ -205,6 +206,10 @@ class Lifecycle:
             self._duties = Duties(run, state, resume_check, duties, is_optional=self._on_give_up is not None)
             if size := saved.get("step_size"):
                 state.step_meter.latest = StepSize(*size)
+            if found and isinstance(found.state, dict):
+                # This may note a loss, and the check begins without any.
+                found = found._replace(state=with_secrets(found.state))
+                saved = metadata(found.state)
             if found:
                 check(saved, found.step)
                 record.before_restore(saved, max(found.step, run.snapshots.failed_step))

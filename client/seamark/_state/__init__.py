@@ -18,6 +18,7 @@ preserves tensor addresses and ``restore_check`` verifies the result. ``changes`
 ``first_weights`` keeps the weights for code that runs again before the restore.
 ``census`` finds what no snapshot holds. ``known_losses`` tells the verdict what a restore has lost.
 ``logger_flush`` flushes the script's loggers before a snapshot. ``pretrained`` describes models for an export.
+``withheld`` keeps secrets out of a state.
 
 ``layout`` finds ranks with identical state, ``resharding`` redistributes a state to a different set of ranks, and
 ``transfer`` sends a state between ranks.

@@ -25,7 +25,9 @@ import msgspec
 import numpy as np
 import torch
 
+from seamark._base.secret_texts import MARK
 from seamark._state.skeletons import DEPTH_LIMIT, DICT, INT, LIST, ORDERED, TENSOR, TUPLE, HealingError, read_skeleton
+from seamark._state.withheld import SECRETS, resolved
 from seamark._torch import gpu
 from seamark._torch.names import STATE_METADATA
 from seamark._torch.tensors import is_sharded, is_wrapper
@@ -215,9 +217,16 @@ def _type_name(kind: type) -> str:
 
 
 def to_bytes(state: object, limit: int = sys.maxsize) -> bytes:
-    """Serializes a small state deterministically. Raises `NotCopied` if it is unsupported or over ``limit`` bytes."""
+    """Serializes a small state deterministically, and without its secrets (see ``withheld``).
+
+    Raises:
+        NotCopied: the state is unsupported, or over ``limit`` bytes.
+    """
     file = io.BytesIO()
     _Writer(file, limit).dump(state)
+    if any(map(file.getvalue().__contains__, SECRETS.encoded)):
+        file = io.BytesIO()
+        _Writer(file, limit).dump(SECRETS.referred(state))
     if file.tell() > limit:
         raise NotCopied
     return file.getvalue()
@@ -228,7 +237,8 @@ def from_bytes(data: bytes) -> Any:
 
     The data may come from a file, so it can only call the functions that `_Writer` emits.
     """
-    return _Reader(io.BytesIO(data)).load()
+    state = _Reader(io.BytesIO(data)).load()
+    return resolved(state) if MARK.encode() in data else state
 
 
 class NotCopied(Exception):

@@ -43,6 +43,7 @@ from seamark._state.subclasses import load_parts
 from seamark._state.training_state import TrainingState
 from seamark._state.unchanged import UnchangedTensors
 from seamark._state.variables.variables import Variables
+from seamark._state.withheld import note_secrets_of_job, without_secrets
 from seamark._torch.ddp import find_earlier_wrappers
 from seamark._torch.fsdp1 import FlatParameters
 from seamark._torch.group import gather, own_rank, world_size
@@ -74,6 +75,8 @@ class TrackedState(LoopState):
     """The value of ``Metadata.trace``."""
     recorded_loss: tuple[int, float] | None = None
     """As in ``Metadata``."""
+    verbatim: Collection[str] = ()
+    """The names of the objects that the script has asked to save, whatever secrets they have."""
     setup = Setup({})
     """The settings that the script's setup code has made."""
 
@@ -104,6 +107,7 @@ class TrackedState(LoopState):
         self.begins_epoch: Callable[[], bool] = bool
         """Returns whether the next step is the first of an epoch."""
         watch_loaders()
+        note_secrets_of_job()
         self.whole = whole = {id(thing): thing for thing in (*given.values(), *objects.values()) if _is_whole(thing)}
         """Objects that the packed state covers completely, keyed by id. Variable tracking skips them."""
         self.has_whole: Callable[[object], bool] = lambda thing: id(thing) in whole
@@ -230,7 +234,7 @@ class TrackedState(LoopState):
         packed = self.unchanged.left_out_of(packed) | self._position()
         if self.variables:
             self.census.take(self.variables.take_for_census(), self.epoch())
-        return packed
+        return without_secrets(packed, but=self.verbatim)
 
     def check_fit(self, saved: Mapping[str, Any], where: str) -> None:
         """Raises `RestartAbort` if a saved state does not match the tracked objects. Must be called on all ranks."""

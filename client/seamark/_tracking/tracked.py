@@ -142,6 +142,7 @@ class Tracked:
         _watch_checkpoints()
         self._objects = TrackedState(objects, self._position.packed)
         self._objects.epoch = self._position.present_epoch
+        self._objects.verbatim = set(self._objects.state.objects)
         self._objects.census.loops = self._position.takers
         if problem := unsavable(self._objects.packed()):
             raise _cannot_save(problem)

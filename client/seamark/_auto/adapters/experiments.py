@@ -32,6 +32,7 @@ from seamark._auto.record.fingerprint import (
 )
 from seamark._auto.run.script_run import ScriptRun
 from seamark._state.loaders.batch_digest import digest_of_batch
+from seamark._state.withheld import SECRETS
 from seamark._torch.group import own_rank, world_size
 
 SAMPLED_WEIGHTS = 4
@@ -86,7 +87,7 @@ class Experiment:
         self._script = script
         sources = script.sources
         self.fingerprint = RunFingerprint(
-            _with_seed_or_draws(built, sources),
+            _without_secrets(_with_seed_or_draws(built, sources)),
             dict(sources.checksums),
             sources.variables(),
             world_size(),
@@ -155,6 +156,12 @@ def _start_before(events: list[Event], number: int, saved_at: float) -> Training
     # A later start may have had an edit already, and have ended before it saved anything.
     starts = (each for each in only(TrainingStarted, events[::-1]) if each.number == number)
     return next((each for each in starts if each.fingerprint and each.at <= saved_at), None)
+
+
+def _without_secrets(built: Mapping[str, str]) -> dict[str, str]:
+    """Replaces each setting that has a secret with a checksum, which stays the same if only the secret is renewed."""
+    referred = {name: SECRETS.referred(text) for name, text in built.items()}
+    return {name: text if text == built[name] else f"#{names.checksum(text)}" for name, text in referred.items()}
 
 
 def _with_seed_or_draws(built: Mapping[str, str], sources: Sources) -> dict[str, str]:

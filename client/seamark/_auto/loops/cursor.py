@@ -34,6 +34,7 @@ from seamark._state.schema import Metadata, PackedState, entries
 from seamark._state.tracked_state import does_not_fit
 from seamark._state.unchanged import UnchangedTensors
 from seamark._state.variables.variables import Omitted
+from seamark._state.withheld import without_secrets
 from seamark._torch.group import own_rank
 from seamark._worker.activity.steps import timed
 from seamark._worker.calls.running_calls import why_no_rank
@@ -133,12 +134,14 @@ class Cursor:
     def packed_after_loop(self) -> PackedState:
         """Returns the state after the outermost loop. If that has used all its items, a longer loop can continue it."""
         if not self.outermost.is_exhausted:
-            return self.state.packed() | (entries(recorded_loss=loss) if (loss := self.state.recorded_loss) else {})
+            loss = self.state.recorded_loss
+            return without_secrets(self.state.packed()) | (entries(recorded_loss=loss) if loss else {})
         self.state.first_weights.forget()
         self.state.before_snapshot()
         # An export needs the frozen weights too.
         self.state.unchanged = UnchangedTensors(self.state.state)
-        return self.state.for_snapshot() | entries(levels=[self.outermost.packed() | {"ended": [], "is_over": True}])
+        level = self.outermost.packed() | {"ended": [], "is_over": True}
+        return self.state.for_snapshot() | without_secrets(entries(levels=[level]))
 
     def has_epochs(self, level: Level) -> bool:
         """Whether the iterations of a loop around another are epochs, and not batches that get several updates."""

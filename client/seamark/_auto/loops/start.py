@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 import weakref
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 from typing import Any
 
 import torch
@@ -28,6 +28,7 @@ from seamark._state.variables.baseline import Baseline, shown
 from seamark._state.variables.kinds import attributes_of
 from seamark._state.variables.scopes import Scopes
 from seamark._state.variables.variables import Variables
+from seamark._state.withheld import is_secret_variable, note_secrets_of_setup
 from seamark._torch.modules import all_buffers
 from seamark._worker.stops import script_handlers
 
@@ -110,7 +111,14 @@ class Start:
         state.unchanged = UnchangedTensors(state.state, self.frozen)
         state.census.counter = iterators
         state.keep_variables(Variables(self.baseline, iterators), self._for_census)
+        note_secrets_of_setup(self._secret_variables())
         return state
+
+    def _secret_variables(self) -> Iterator[tuple[str, str]]:
+        for holder in self.baseline.holders():
+            for key, value in holder.first.items():
+                if is_secret_variable(key, value):
+                    yield f"{shown((*holder.node.path, holder.part, key))} in {holder.node.path[0]}", value
 
     def _named(self, kind: type) -> dict[str, Any]:
         found: dict[str, Any] = {}

@@ -16,8 +16,10 @@ import itertools
 import json
 import os
 import re
+import stat
 import zlib
 from collections.abc import Callable, Collection, Iterable, Iterator
+from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
 import msgspec
@@ -27,6 +29,7 @@ from msgspec.structs import replace
 from seamark._auto.record.names import OUTPUTS
 from seamark._objects.chunks import DamagedObject
 from seamark._objects.locations import any_store
+from seamark._objects.mount import Mount
 from seamark._objects.store import StoreError
 
 DATA = "data"
@@ -200,6 +203,19 @@ class Shelf:
 
     def __init__(self, directory: str, host: int, patience: float | None = None) -> None:
         self.host, self.store = host, any_store(f"{directory}/{OUTPUTS}/host-{host}", patience)
+
+    def restrict_to(self, modes: Iterable[int]) -> None:
+        """Closes the stored contents to the group, or to others, if one of the originals' ``modes`` excludes them."""
+        closed = 0
+        for mode in set(modes):
+            closed |= 0 if mode & stat.S_IRGRP else stat.S_IRWXG
+            closed |= 0 if mode & stat.S_IROTH else stat.S_IRWXO
+        # A bucket has its own permissions, and its mount may refuse these.
+        if closed and isinstance(self.store, Mount):
+            with contextlib.suppress(OSError):
+                folder = Path(self.store.location, DATA)
+                folder.mkdir(parents=True, exist_ok=True)
+                folder.chmod(stat.S_IMODE(folder.stat().st_mode) & ~closed)
 
     def names(self) -> list[ListName]:
         """Returns the names of the lists."""

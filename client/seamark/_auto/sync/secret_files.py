@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-import itertools
 import os
 import re
 from collections.abc import Iterable, Mapping, Sequence
+
+from seamark._base import secret_values
+from seamark._base.secret_values import SHORTEST_SECRET, TOKEN, is_plain, named_values
 
 NAMES = re.compile(
     r"\.(env(\..*)?|envrc|netrc|ssh|aws|azure|gnupg|kube|docker|config|git-credentials|pypirc|pgpass|s3cfg|boto)"
@@ -15,10 +17,12 @@ NAMES = re.compile(
 )
 NAMES_OF_FILES = ("token", "stored_tokens")
 """Where Hugging Face keeps a login. A folder of such a name is rather that of an experiment."""
-SECRET_NAME = re.compile(r"(.*[-_])?((api)?key|token|pass(word|wd|phrase)?|credentials?)|.*secret.*", re.IGNORECASE)
-"""The name of a variable or an option whose value is a secret."""
+LABELLED = re.compile(
+    rf"""(?:(?:key|token|secret|password|sig|signature|bearer)[ "':=]+|://[^/:@]*:(?=[^/]*@))({TOKEN.pattern})""",
+    re.IGNORECASE,
+)
+"""A secret inside a value, such as a header, an address or JSON."""
 PRIVATE_KEY = re.compile(rb"-----BEGIN [A-Z0-9 ]*PRIVATE KEY")
-SHORTEST_VALUE = 8
 LARGEST_TEXT = 1 << 20
 """The size up to which a file's content is searched."""
 
@@ -29,18 +33,23 @@ def has_secret_name(name: str, *, is_folder: bool) -> bool:
 
 
 def values_in(environ: Mapping[str, str], arguments: Sequence[str] = ()) -> list[str]:
-    """Returns the values of a job's secret variables, and of options such as ``--hub-token``."""
-    options = [tuple(word.split("=", 1)) for word in arguments if "=" in word]
-    options += [pair for pair in itertools.pairwise(arguments) if pair[0].startswith("--")]
-    values = {value for name, value in (*environ.items(), *options) if SECRET_NAME.fullmatch(name)}
-    # A number is a count of tokens, and a path only says where a secret is.
+    """Returns the values that a job's variables and arguments call secret, as ``--hub-token`` or ``Bearer`` does.
+
+    The other values that are not plain don't count, because outputs often have the name of a model or a run.
+    """
+    values = set[str]()
+    for name, value in named_values(environ, arguments):
+        values.update(token for token in LABELLED.findall(value) if not is_plain(token))
+        if secret_values.has_secret_name(name, value):
+            values.add(value)
+    # A number is a count of tokens, a path only says where a secret is, and a tokenizer's own tokens have brackets.
     return sorted(
-        each for each in values if len(each) >= SHORTEST_VALUE and not each.isdecimal() and each[0] not in "/-"
+        each for each in values if len(each) >= SHORTEST_SECRET and not each.isdecimal() and each[0] not in "/-<["
     )
 
 
 def reveals_secret(content: bytes, values: Iterable[str]) -> bool:
-    """Whether the content of a file is a small text with a private key, or with one of the secret ``values``."""
-    if len(content) > LARGEST_TEXT or b"\0" in content:
+    """Whether the content of a file is small, and has a private key or one of the secret ``values``."""
+    if len(content) > LARGEST_TEXT:
         return False
     return bool(PRIVATE_KEY.search(content)) or any(os.fsencode(value) in content for value in values)

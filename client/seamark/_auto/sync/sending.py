@@ -324,6 +324,7 @@ class Sender(OutputCollector):
                 order.check_owner()
                 self._read_shelf()
                 if not is_stored:
+                    self._shelf.restrict_to(status.st_mode for status in self._found.values())
                     self._collect(self._arrived_chunks(ledger))
                 name = self._publish()
             except BaseException:

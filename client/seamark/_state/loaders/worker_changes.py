@@ -21,6 +21,7 @@ from seamark._state.variables.reader import VariableReader
 from seamark._state.variables.scopes import Scopes
 from seamark._state.variables.watches import SMALL_BYTES, LongWatch
 from seamark._state.variables.writer import Others, VariableWriter
+from seamark._state.withheld import note_secrets_of_job
 
 MEMORY_SHARE = 0.05
 """The share of a host's memory that the changes of all its workers may take. Each rank has several copies of them."""
@@ -46,6 +47,8 @@ class WorkerChanges:
     """
 
     def __init__(self, parts: Mapping[str, object], saved_apart: Collection[int]) -> None:
+        # A worker that is no fork of its rank has not inherited them.
+        note_secrets_of_job()
         self._parts = list(parts.values())
         self._first = signature_of(self._parts)
         self._baseline = Baseline(Scopes(has_loop=False), parts, lambda x: id(x) in saved_apart or _is_left_alone(x))

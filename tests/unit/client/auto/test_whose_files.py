@@ -221,8 +221,29 @@ def test_the_values_that_count_as_secrets():
     environ = {"HF_TOKEN": "hf_made_up", "MY_API_KEY": "made-up-key", "DB_PASSWORD": "made up too", "API_KEY": "short"}
     environ |= {"MAX_TOKEN": "1000000000", "TOKENIZER": "bert-base-uncased", "SSH_KEY": "/home/me/.ssh/id"}
     arguments = ["train.py", "--hub-token", "hf_other_one", "--wandb_key=0123abcd45", "--out", "runs/first"]
-    wanted = ["0123abcd45", "hf_made_up", "hf_other_one", "made up too", "made-up-key"]
+    arguments += ["--sort_key", "accuracy", "--pad_token", "<|endoftext|>", "--model", "madeUp/SmolLM2"]
+    arguments += ["--data", "pipe:curl -H 'Authorization: Bearer a1b2c3d4' https://me:e5f6g7h8@host/a?sig=b9c8d7e6"]
+    wanted = ["0123abcd45", "a1b2c3d4", "b9c8d7e6", "e5f6g7h8", "hf_made_up", "hf_other_one", "made up too"]
+    wanted += ["made-up-key"]
     assert secret_files.values_in(environ, arguments) == wanted
+
+
+def test_pickled_arguments_with_a_secret_stay_behind(machine):
+    job = machine("a", secrets=["hf_made_up"])
+    job.write("training_args.bin", b"PK\0\0hub_token\x8c\nhf_made_up")
+    job.write("last.pt")
+    job.checkpoint(1)
+    assert stored(job) == ["last.pt"]
+
+
+@pytest.mark.parametrize(("mode", "closed"), [(0o600, 0o077), (0o640, 0o007)])
+def test_the_copy_of_an_output_is_as_private_as_the_output(machine, tmp_path, mode, closed):
+    job = machine("a")
+    job.write("last.pt")
+    (tmp_path / "a/last.pt").chmod(mode)
+    job.checkpoint(1)
+    assert stored(job) == ["last.pt"]
+    assert not (job.run / "outputs/host-0/data").stat().st_mode & closed
 
 
 def test_outputs_on_the_disk_of_the_checkpoints_do_not_travel(machine):
