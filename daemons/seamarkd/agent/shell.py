@@ -144,7 +144,7 @@ class AgentShell:
         )
         sockets.local_command = local_command
         self.name_taken = sockets.name_taken
-        self._log_answers = LogAnswers(node, logs.jobs_directory, sockets.send_to_coordinator)
+        self._log_answers = LogAnswers(node, logs.jobs_directory, self._log_watch.readers, sockets.send_to_coordinator)
         parts = AgentContext(core, self._jobs, self._tasks, self._perform)
         oom_kills = OomKills(own_counter(Path("/proc/self/cgroup").read_text()))
         news = CheckpointNews(self._jobs, lambda job: core.node.spec(job).checkpoint_dir, sockets.send_to_coordinator)

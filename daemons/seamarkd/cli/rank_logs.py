@@ -6,6 +6,7 @@ Files on this host are read directly. The coordinator fetches the other logs fro
 from __future__ import annotations
 
 import os
+import secrets
 import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -123,6 +124,9 @@ class RankLogs:
         self._names: dict[Path, set[str]] = {}
         self._began_at = 0.0
         self._ask_at = 0.0
+        self._reader = ""
+        self._round = 0
+        """As in ``ListLogs``."""
         self.refusal = ""
         self.missing: list[str] = []
 
@@ -144,7 +148,11 @@ class RankLogs:
             log.skip()
 
     def begin(self, began_at: float) -> None:
-        """Sets the job's start, in Unix time. If another host has submitted it, skipped files may have its lines."""
+        """Sets the job's start, in Unix time. If another host has submitted it, skipped files may have its lines.
+
+        From now on, the agents keep the text that `new_pieces` has yet to yield.
+        """
+        self._reader = secrets.token_hex(8)
         self._began_at, self._ask_at = began_at, 0.0
         for log in self._logs.values():
             if log.listed is None and log.written_at >= began_at:
@@ -161,9 +169,16 @@ class RankLogs:
                 if log.listed is not None:
                     log.listed = log.offset
                     self.missing.append(f"rank {log.rank}: {error}")
+        if not self.missing:
+            self._round += 1
 
     def close(self) -> None:
+        """Lets the agents free the text that they have kept, and closes the connection."""
         if self._coordinator is not None:
+            if self._reader and not self.refusal:
+                done = partial(ListLogs, job=self._job, newest=True, reader=self._reader, is_done=True)
+                with suppress(ProtocolError, RefusedError, UnreachableError):
+                    self._coordinator.ask(done, LogList, FOLLOW_TIMEOUT)
             self._coordinator.__exit__()
 
     def _update(self, listed: list[RankLog]) -> list[Log]:
@@ -198,8 +213,9 @@ class RankLogs:
         if self._connect is None:
             return []
         self._coordinator = self._coordinator or self._connect()
+        request = partial(ListLogs, job=self._job, newest=newest, reader=self._reader, round=self._round)
         try:
-            answer = self._coordinator.ask(partial(ListLogs, job=self._job, newest=newest), LogList, timeout)
+            answer = self._coordinator.ask(request, LogList, timeout)
         except (ProtocolError, RefusedError, UnreachableError) as error:
             self.refusal = NO_ANSWER if isinstance(error, UnreachableError) else str(error)
             self.missing, self._ask_at = [self.refusal], time.monotonic() + RETRY_AFTER

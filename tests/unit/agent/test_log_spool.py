@@ -8,9 +8,10 @@ from pathlib import Path
 
 import pytest
 
+from seamarkd.agent.host import log_limits
 from seamarkd.agent.host.log_files import TAIL_BYTES, log_tail
 from seamarkd.agent.host.log_spool import LogSpools, Spool, first_needed
-from seamarkd.cli.rank_logs import RankLogs
+from seamarkd.cli.rank_logs import Log, RankLogs
 from support.standalone import wait_for
 
 MIB = 1 << 20
@@ -40,7 +41,8 @@ def test_the_terminal_needs_no_log_file_which_catches_up_later(tmp_path: Path) -
         spool.read(MIB)
         obstacle.unlink()
         spool.copy()
-        assert spool.is_drained
+        assert spool.is_copied
+        assert spool.is_shown
         assert spool.path.read_bytes() == LINES
         assert os.stat(spool.address).st_blocks * 512 < MIB // 2
         assert log_tail(Path(spool.address)) == log_tail(spool.path)
@@ -53,6 +55,35 @@ def test_a_log_says_what_did_not_fit_in_memory(tmp_path: Path) -> None:
         note, rest = spool.path.read_bytes().lstrip().split(b"\n", 1)
     assert LINES.endswith(rest)
     assert f"{MIB - len(rest):,} bytes are missing".encode() in note
+
+
+def test_a_terminal_that_is_far_behind_gets_all_text_with_its_streams_from_the_disk(tmp_path):
+    with closing(Spool(tmp_path / "rank_0.log", 0, 0, MIB // 2, is_printed=True)) as spool:
+        log = Log(0, 0, spool.read)
+        Path(spool.stderr_address).write_bytes(bytes(16) + LINES[16:32])
+        pieces = []
+        for _ in range(2):
+            for _ in range(3):
+                write(spool, LINES)
+                spool.move_unprinted()
+                spool.copy()
+                assert os.stat(spool.address).st_blocks * 512 < MIB
+            pieces += [piece for _, piece in log.new_pieces()]
+    assert b"".join(piece.data for piece in pieces) == 6 * LINES
+    assert [piece.stream_changes for piece in pieces if piece.stream_changes] == [[16, 32]]
+    assert not [path for path in tmp_path.iterdir() if path.name.startswith("tmp")]
+
+
+def test_unprinted_text_takes_only_its_share_of_the_disk_and_the_rest_is_counted(tmp_path, monkeypatch):
+    monkeypatch.setattr(log_limits, "LARGEST_BACKLOG", MIB)
+    with closing(Spool(tmp_path / "rank_0.log", 0, 0, MIB // 2, is_printed=True)) as spool:
+        write(spool, 4 * LINES)
+        spool.move_unprinted()
+        pieces = list(Log(0, 0, spool.read).new_pieces())
+    text = b"".join(piece.data for _, piece in pieces)
+    assert text.startswith(LINES)
+    assert len(text) < 2 * MIB
+    assert sum(deleted for deleted, _ in pieces) == 4 * MIB - len(text)
 
 
 def test_a_script_that_reopens_its_stdout_erases_nothing_in_the_log(tmp_path: Path) -> None:

@@ -110,8 +110,8 @@ def test_the_command_says_how_much_was_deleted_before_it_was_printed(
     assert printed.err.startswith("seamark: 4,100 bytes of rank 0 are left out")
 
 
-def test_the_command_ends_if_its_output_is_not_read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(rank_output, "STALLED_AFTER", 0.2)
+def test_a_signal_ends_the_wait_for_a_reader_that_pauses(tmp_path, monkeypatch):
+    monkeypatch.setattr(rank_output, "AFTER_SIGNAL", 0.2)
     reader, writer = os.pipe()
     stdout = os.dup(1)
     os.dup2(writer, 1)
@@ -119,11 +119,10 @@ def test_the_command_ends_if_its_output_is_not_read(tmp_path: Path, monkeypatch:
     try:
         output.begin(PENDING, lambda: None)
         (tmp_path / "rank_0.log").write_bytes(b"line\n" * 300_000)
-        assert output.finish(lambda: False) == ["printing it took too long"]
+        assert output.finish(lambda: True) == ["printing it took too long"]
     finally:
         os.close(reader)
-        while output.finish(lambda: False):
-            pass
+        output.finish(lambda: False)
         os.dup2(stdout, 1)
         os.close(stdout)
         os.close(writer)

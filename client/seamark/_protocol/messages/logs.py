@@ -41,6 +41,9 @@ class ListLogs(Message, frozen=True):
     ``newest``: only the newest logs of each present rank, to see which ones have grown. ``ranks``: those that have
     their slots on the node, set by the coordinator. Several nodes may share a log directory, so an agent lists only a
     few others.
+
+    ``reader`` identifies a command that prints all output. The agents keep what it has not read, until it ``is_done``.
+    A higher ``round`` says that it has read all that the previous answer listed.
     """
 
     type_id = 103
@@ -50,6 +53,9 @@ class ListLogs(Message, frozen=True):
     job: Name
     newest: bool = False
     ranks: list[Count] = []
+    reader: Short = ""
+    round: Count = 0
+    is_done: bool = False
 
 
 class LogList(Message, frozen=True):

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import queue
 import threading
+import time
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
@@ -15,6 +16,7 @@ from pathlib import Path
 
 from seamark._protocol.messages import ListLogs, LogList, LogPiece, ReadLog
 from seamarkd.agent.host.log_directories import find_log_directory
+from seamarkd.agent.host.log_readers import LogReaders
 from seamarkd.agent.host.log_reading import list_logs, read_piece
 
 WAITING = 64
@@ -27,10 +29,14 @@ class LogAnswers:
     Args:
         node: this node's name.
         jobs_directory: has a directory for each job, which names the job's log directory; empty: none.
+        readers: is told of each listing.
         send: sends an answer to the coordinator.
     """
 
-    def __init__(self, node: str, jobs_directory: str, send: Callable[[LogList | LogPiece], None]) -> None:
+    def __init__(
+        self, node: str, jobs_directory: str, readers: LogReaders, send: Callable[[LogList | LogPiece], None]
+    ) -> None:
+        self._readers = readers
         self._node = node
         self._homes = [Path(jobs_directory)] if jobs_directory else []
         self._send = send
@@ -54,6 +60,8 @@ class LogAnswers:
     def _run(self) -> None:
         while (question := self._questions.get()) is not None:
             answer = answer_to(question, partial(find_log_directory, self._homes, question.job), self._node)
+            if isinstance(question, ListLogs) and isinstance(answer, LogList):
+                self._readers.listed(question, answer.files, time.monotonic())
             try:
                 self._loop.call_soon_threadsafe(self._send, answer)
             except RuntimeError:

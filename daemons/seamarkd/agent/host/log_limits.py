@@ -7,6 +7,8 @@ stay valid for programs that follow the file. ``ls`` shows the size of all that 
 Some file systems can't punch holes (NFS before 4.2). There the agent copies the file to ``.1`` and empties it, like
 logrotate's ``copytruncate``. Lines that are written meanwhile are lost. It does the same on FUSE, where a hole would
 remove the file's label (``own_logs.py``).
+
+Text that ``seamark run`` has yet to print stays beyond the limit, as far as `backlog_room` allows.
 """
 
 from __future__ import annotations
@@ -24,8 +26,10 @@ from pathlib import Path
 
 from msgspec import Struct
 
+from seamark._base.disk_space import free_bytes
 from seamark._base.timers import next_beat
 from seamarkd.agent.host.full_disk import make_room
+from seamarkd.agent.host.log_readers import LogReaders
 from seamarkd.agent.host.own_logs import JOBS_DIRECTORIES, create_log, is_own_open, label_of
 
 log = logging.getLogger(__name__)
@@ -37,6 +41,10 @@ CHECK_INTERVAL = 1.0
 ROOM_INTERVAL = 30.0
 """Seconds until the next try to make room on a disk, if the last one did not free enough."""
 CLOSE_TIMEOUT = 2.0
+BACKLOG_SHARE = 10
+"""A rank's unprinted output may take ``1 / BACKLOG_SHARE`` of the free disk space."""
+LARGEST_BACKLOG = 4 << 30
+"""The most bytes of a rank's unprinted output. The free space of a disk says nothing about a quota."""
 FALLOC_FL_KEEP_SIZE = 0x01
 FALLOC_FL_PUNCH_HOLE = 0x02
 
@@ -66,8 +74,15 @@ def bytes_to_free(size: int, allocated: int, limit: int) -> int:
     return 0 if allocated <= limit else max(0, size - limit // 2) // BLOCK * BLOCK
 
 
-def shorten(path: Path, limit: int) -> None:
+def backlog_room(directory: Path) -> int:
+    """Returns the bytes that a rank's unprinted output may take in ``directory``. The rest is for checkpoints."""
+    return int(min(LARGEST_BACKLOG, free_bytes(directory) / BACKLOG_SHARE))
+
+
+def shorten(path: Path, limit: int, unread: int | None = None) -> None:
     """Frees the oldest part of a file that has more than ``limit`` bytes of disk space, if Seamark created the file.
+
+    The text from the offset ``unread`` on stays if there is room for it.
 
     Raises:
         OSError: the file can't be opened or shortened.
@@ -78,11 +93,17 @@ def shorten(path: Path, limit: int) -> None:
         return
     try:
         status = os.fstat(descriptor)
-        length = bytes_to_free(status.st_size, status.st_blocks * 512, limit)
+        allocated = status.st_blocks * 512
+        length = bytes_to_free(status.st_size, allocated, limit)
         if not length or not is_own_open(path, descriptor):
             return
+        if unread is None or allocated > limit + backlog_room(path.parent):
+            unread = status.st_size
+        length = min(length, unread // BLOCK * BLOCK)
         label = label_of(descriptor)
-        if label or not _has_freed(descriptor, length):
+        if not length or (not label and _has_freed(descriptor, length)):
+            return
+        if unread >= status.st_size:
             _copy(path, len(label), create_log(path.with_name(f"{path.name}.1")))
             os.ftruncate(descriptor, len(label))
     finally:
@@ -128,17 +149,21 @@ class LogWatch:
     Args:
         limit: the maximum disk space of a file, in bytes.
         jobs_directory: has a directory for each job; empty: none.
+
+    Attributes:
+        readers: the commands whose unread text is kept.
     """
 
     def __init__(self, limit: int, jobs_directory: str = "") -> None:
+        self.readers = LogReaders()
         self._limit = limit
         state = Path(jobs_directory).parent
         self._jobs_directories = [state / name for name in JOBS_DIRECTORIES] if jobs_directory else []
         self._make_room_at = 0.0
         self._files: Mapping[str, frozenset[Path]] = {}
         """The log files of each job. The mapping is replaced rather than mutated, because the thread reads it."""
-        self._finished: queue.SimpleQueue[Path] = queue.SimpleQueue()
-        """Files that are complete and need a last check."""
+        self._finished: queue.SimpleQueue[tuple[str, Path]] = queue.SimpleQueue()
+        """Files that are complete and need a last check, each after its job."""
         self._failed: set[Path] = set()
         self._changed = threading.Event()
         self._closed = False
@@ -150,7 +175,7 @@ class LogWatch:
         others = {name: files for name, files in self._files.items() if name != job}
         self._files = {**others, job: now} if now else others
         for path in before - now:
-            self._finished.put(path)
+            self._finished.put((job, path))
         if self._thread is None and now:
             self._thread = threading.Thread(target=self._run, name="seamark-logs", daemon=True)
             self._thread.start()
@@ -166,22 +191,28 @@ class LogWatch:
     def _run(self) -> None:
         while not self._closed:
             now = time.monotonic()
-            self._changed.wait(next_beat(now, CHECK_INTERVAL) - now if self._files else None)
+            is_idle = not self._files and self._finished.empty()
+            self._changed.wait(None if is_idle else next_beat(now, CHECK_INTERVAL) - now)
             self._changed.clear()
-            while not self._finished.empty():
-                self._check(self._finished.get())
-            for paths in self._files.values():
+            for _ in range(self._finished.qsize()):
+                job, path = self._finished.get()
+                if self._check(job, path):
+                    self._finished.put((job, path))
+            for job, paths in self._files.items():
                 for path in paths:
-                    self._check(path)
+                    self._check(job, path)
             if time.monotonic() >= self._make_room_at:
                 in_use = {path.parent for paths in self._files.values() for path in paths}
                 enough = make_room(self._jobs_directories, in_use)
                 self._make_room_at = 0.0 if enough else time.monotonic() + ROOM_INTERVAL
 
-    def _check(self, path: Path) -> None:
+    def _check(self, job: str, path: Path) -> bool:
+        """Shortens a file, and returns whether a command still reads it."""
+        unread = self.readers.first_unread(job, path, time.monotonic())
         try:
-            shorten(path, self._limit)
+            shorten(path, self._limit, unread)
         except OSError as error:
             if path not in self._failed:
                 self._failed.add(path)
                 log.error("can't keep %s below %d bytes: %s", path, self._limit, error)
+        return unread is not None

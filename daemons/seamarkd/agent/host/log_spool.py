@@ -2,7 +2,8 @@
 
 Each rank writes to a *spool*, which is a file in memory. So its writes neither fail nor wait, also those of its child
 processes and of C code. ``seamark run`` prints the spools, and a thread appends them to the log files. If that fails,
-the text stays in memory until the disk takes it, up to the size limit of a log.
+the text stays in memory until the disk takes it, up to the size limit of a log. If the terminal falls behind by more
+than that, the thread moves the unprinted text to the disk (``log_backlog.py``).
 
 The ranks of a standing cluster write to their log files directly, because they outlive their agent.
 """
@@ -21,6 +22,7 @@ from typing import Self
 
 from seamark._base.disk_space import is_out_of_room
 from seamark._base.system_calls import memfd_create
+from seamarkd.agent.host.log_backlog import Backlog
 from seamarkd.agent.host.log_files import TAIL_BYTES
 from seamarkd.agent.host.log_limits import BLOCK, LogLimits, punch_hole, shorten
 from seamarkd.agent.host.log_reading import Piece
@@ -47,11 +49,11 @@ def first_needed(size: int, unread: int, limit: int) -> int:
 
     Args:
         size: the length of the spool.
-        unread: the first offset that the log file or the terminal still lacks.
-        limit: the most bytes to keep for them.
+        unread: the first offset that the log file still lacks.
+        limit: the most bytes to keep for it.
     """
     if size - unread > limit:
-        # As in a log file, half is freed at once, so that a slow reader has few gaps.
+        # As in a log file, half is freed at once, so that there are few gaps.
         unread = size - limit // 2
     # The end stays in any case, for the report of a failure.
     return max(0, min(unread, size - TAIL_BYTES)) // BLOCK * BLOCK
@@ -79,13 +81,22 @@ class Spool:
         self._file: int | None = None
         self._start = self._copied = self._printed = 0
         """The offsets up to which the text is freed, is in the log file, and is printed."""
+        self._backlog = Backlog(path.parent)
+        self._moved = 0
+        """The offset up to which the terminal needs no memory, because the text is in the backlog or given up."""
         self._lock, self._is_closed = threading.Lock(), False
 
     @property
-    def is_drained(self) -> bool:
-        """Whether both the log file and the terminal have all the text."""
+    def is_copied(self) -> bool:
+        """Whether the log file has all the text."""
         with self._lock:
-            return self._unread() >= self._size()
+            return self._size() <= self._copied
+
+    @property
+    def is_shown(self) -> bool:
+        """Whether the terminal has all the text that it shows."""
+        with self._lock:
+            return not self._is_printed or self._size() <= self._printed
 
     def read(self, offset: int, lines: int = 0) -> Piece:
         """Returns the next piece for the terminal, which needs nothing before ``offset`` any more."""
@@ -94,6 +105,8 @@ class Spool:
                 return Piece(offset, offset, b"", [])
             size = self._size()
             self._printed = offset = offset if offset <= size else 0
+            if piece := self._backlog.read(offset, size):
+                return piece
             offset, data = self._piece_at(offset, size)
             changes = stream_changes(data, os.pread(self._stderr, len(data), offset)) if data else []
             return Piece(offset, size, data, changes)
@@ -112,10 +125,30 @@ class Spool:
                 self._copied = offset
             self._copied += os.write(file, data)
 
+    def move_unprinted(self) -> None:
+        """Moves old text from memory to the backlog if the terminal is far behind. Without room there, it is lost."""
+        with self._lock:
+            size = self._size()
+            if size - self._first_unprinted(size) <= self._limit:
+                return
+        while True:
+            with self._lock:
+                is_truncated = self._size() < size
+                offset = self._first_unprinted(size)
+                if is_truncated or size - offset <= self._limit // 2:
+                    return
+                text = os.pread(self._text, PIECE_BYTES, offset)
+                text = text[: text.rfind(b"\n") + 1] or text
+                stderr = os.pread(self._stderr, len(text), offset)
+            self._backlog.add(offset, text, stderr)
+            with self._lock:
+                self._moved = offset + len(text)
+
     def close(self) -> None:
         """Frees the memory, and closes the log file."""
         with self._lock:
             self._is_closed = True
+            self._backlog.clear()
             os.close(self._text)
             os.close(self._stderr)
         with suppress(OSError):
@@ -131,16 +164,19 @@ class Spool:
             self._file = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o600)
         return self._file
 
-    def _unread(self) -> int:
-        return min(self._copied, self._printed) if self._is_printed else self._copied
+    def _first_unprinted(self, size: int) -> int:
+        """Returns the offset from which the terminal needs the text in memory."""
+        return max(self._printed, self._moved) if self._is_printed else size
 
     def _size(self) -> int:
         """Returns the length of the text, and frees what nobody needs."""
         size = os.fstat(self._text).st_size
-        if size < max(self._copied, self._printed):
+        if size < max(self._copied, self._printed, self._moved):
             # The script has opened /dev/stdout for writing, which truncates it.
-            self._start = self._copied = self._printed = 0
-        start = first_needed(size, max(self._unread(), self._start), self._limit)
+            self._start = self._copied = self._printed = self._moved = 0
+            self._backlog.clear()
+        start = first_needed(size, max(self._copied, self._start), self._limit)
+        start = min(start, self._first_unprinted(size) // BLOCK * BLOCK)
         if start >= self._start + FREED_AT_ONCE:
             self._start = start
             punch_hole(self._text, start)
@@ -218,6 +254,7 @@ class LogSpools:
 
     def _copy(self, spool: Spool) -> bool:
         try:
+            spool.move_unprinted()
             spool.copy()
         except OSError as error:
             if not self._has_warned:
@@ -232,12 +269,13 @@ class LogSpools:
         return True
 
     def _close_finished(self, *, everything: bool) -> None:
-        """Closes the spools of earlier generations once they are read, or once their log files would be removed."""
+        """Closes the spools of earlier generations once they are printed, and copied or too old for a log file."""
         spools = self.all()
         newest = max((spool.generation for spool in spools), default=0)
         for spool in spools:
             age = 0 if spool.rank == NO_RANK else newest - spool.generation
-            if everything or age >= self._limits.generations or (age and spool.is_drained):
+            is_logged = age >= self._limits.generations or spool.is_copied
+            if everything or (age and is_logged and spool.is_shown):
                 del self._spools[spool.path]
                 spool.close()
 

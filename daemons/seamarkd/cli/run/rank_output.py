@@ -10,6 +10,7 @@ import itertools
 import os
 import re
 import select
+import stat
 import threading
 import time
 from collections.abc import Callable
@@ -34,12 +35,10 @@ FREED_SEMAPHORES = re.compile(
 POLL = 0.1
 POLL_PER_LOG = 0.002
 """Seconds added to the polling interval for each log file."""
-STALLED_AFTER = 10.0
-"""Seconds without a successful write after which the exiting command drops the remaining output."""
 TAIL_BYTES = 4_096
 """Enough of the output to recognize a prompt, with the text that a debugger draws after it."""
 AFTER_SIGNAL = 3.0
-"""Seconds allowed for printing the remaining output after SIGINT or SIGTERM."""
+"""Seconds for which the command waits for the reader of its output after SIGINT or SIGTERM."""
 LINE_START = re.compile(rb"(?<=\n)(?=[^\r])|(?<=\r)(?=[^\r\n])")
 _RANK = rb"(?:\[rank\d+\]: )?"
 OF_THE_RANK = re.compile(rb'(?m)^%b(?:Original |  File "[^"\n]*/site-packages/)?' % _RANK)
@@ -175,15 +174,20 @@ class RankOutput:
         self._thread.start()
 
     def finish(self, in_a_hurry: Callable[[], bool]) -> list[str]:
-        """Prints the remaining output, subject to a timeout. Returns the reasons why output may be missing."""
+        """Prints the remaining output, and returns the reasons why some may be missing.
+
+        Like torchrun, it waits for a reader that pauses, such as ``less``, unless the command is ``in_a_hurry``.
+        """
         if self._thread.ident is None:
             self._logs.close()
             return []
         began = time.monotonic()
+        is_file = stat.S_ISREG(os.fstat(STDOUT).st_mode)
         self._ended.set()
         while self._thread.is_alive():
-            limit = began + AFTER_SIGNAL if in_a_hurry() else max(began, self._printed_at) + STALLED_AFTER
-            if time.monotonic() > limit:
+            # A file takes the rest soon, but a terminal may scroll for hours.
+            waits_since = max(began, self._printed_at) if is_file else began
+            if in_a_hurry() and time.monotonic() > waits_since + AFTER_SIGNAL:
                 return ["printing it took too long"]
             self._thread.join(POLL)
         return self._logs.missing
@@ -201,8 +205,8 @@ class RankOutput:
 
     def _print_piece(self, log: Log, deleted: int, piece: Piece) -> None:
         if deleted:
-            note = f"{deleted:,} bytes of rank {log.rank} are left out: its log was shortened before they were printed"
-            self._write(STDERR, log.rank, "seamark: ", f"{note} (log.worker_max_bytes)\n".encode())
+            note = f"{deleted:,} bytes of rank {log.rank} are left out: they were not read while there was room"
+            self._write(STDERR, log.rank, "seamark: ", f"{note}. A file takes output faster\n".encode())
         parts = itertools.pairwise([0, *piece.stream_changes, len(piece.data)])
         for stream, (begin, end) in zip(itertools.cycle((STDOUT, STDERR)), parts):
             prefix = self._shown.prefix(log.rank, stream)
