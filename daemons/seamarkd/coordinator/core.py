@@ -401,7 +401,8 @@ class Coordinator:
         self._stores.restored(now, job)
         if job.state in ("STOPPING", "RESTARTING"):
             job.ranks.nodes_to_stop = {slot.node for slot in job.slots}
-            job.ranks.stop_deadline = now + STOP_GRACE + NODE_SILENT
+            grace = job.places.pause.grace if job.places.pause is not None else STOP_GRACE
+            job.ranks.stop_deadline = now + grace + NODE_SILENT
         if shards is not None:
             self._shards.restore(now, job, shards)
         return job

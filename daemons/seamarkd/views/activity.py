@@ -32,6 +32,11 @@ ROUTINE = {
 KINDS_OF_RESTARTS = {REPAIRED: "in process", REPLACED: "by a replacement", ALL_RESTARTED: "of all processes"}
 
 
+def state_of(status: JobStatus) -> str:
+    """Returns a job's state in one word."""
+    return "paused" if status.is_paused else status.state.lower()
+
+
 def activity_of(status: JobStatus) -> str:
     """Describes what a job is doing, in words that follow its name."""
     if status.saving is not None:

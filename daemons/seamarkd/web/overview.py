@@ -14,6 +14,7 @@ from seamark._protocol.messages import UNDECIDED, CoordinatorStatus, JobDetails,
 from seamarkd.common.counts import counted
 from seamarkd.common.detectors import is_bad_step
 from seamarkd.common.jobs import ENDED, FAILED_STATES, first_line
+from seamarkd.views.activity import state_of
 from seamarkd.views.failures import describe, outcome_in_words
 from seamarkd.views.protection import describe_protection, warnings
 from seamarkd.views.status import JobRow, NodeRow, Report, assess, ranks_cell
@@ -37,6 +38,7 @@ class JobLine(NamedTuple):
 
     name: str
     user: str
+    priority: int
     state: str
     tone: Tone
     ranks: str
@@ -146,7 +148,8 @@ def _job_line(row: JobRow) -> JobLine:
     return JobLine(
         name=job.job,
         user=row.user,
-        state=job.state.lower(),
+        priority=job.priority,
+        state=state_of(job),
         tone=tone_of(job, row.sentence, len(row.details.finished)),
         ranks=ranks_cell(job),
         step=job.step,

@@ -24,6 +24,7 @@ Policy = Literal["replace", "any-failed", "min-healthy"]
 WorkerGroup = Literal["node", "rank"]
 CpuBinding = Literal["none", "node", "socket", "exclusive", "core-complex"]
 GpuBinding = Literal["none", "single"]
+HIGHEST_PRIORITY = 1_000
 
 
 class FailurePattern(Part, frozen=True):
@@ -68,6 +69,8 @@ class JobSpec(Part, frozen=True):
     failure_patterns: list[FailurePattern] = []
     independent: bool = False
     """The ranks don't communicate: a rank that fails is restarted alone, even without the wrapper."""
+    priority: Annotated[int, Meta(ge=-HIGHEST_PRIORITY, le=HIGHEST_PRIORITY)] = 0
+    """A job starts before those with a lower priority, and may pause them."""
     umask: Annotated[int, Meta(ge=-1, le=0o777)] = -1
     """The submitter's umask; -1 for that of each agent, as when the agents run in the job's own commands."""
 

@@ -174,6 +174,9 @@ class JobStatus(Message, frozen=True):
     """The job stops only because its master leaves. The commands of the other hosts wait for a new master."""
     inherited: Count = 0
     """The number of the incidents under earlier masters. The last one is the loss of this master's predecessor."""
+    priority: int = 0
+    is_paused: bool = False
+    """The job gives its slots to one with a higher priority, or waits to get slots again after that."""
 
 
 class StopJob(Message, frozen=True):

@@ -132,6 +132,7 @@ def run(
     python: str,
     module: bool,
     detach: bool,
+    priority: int,
     attach: str | None,
     quiet: bool,
     verbose: bool,
@@ -275,6 +276,7 @@ def run(
         runtime=runtime,
         failure_patterns=patterns,
         independent=independent,
+        priority=priority,
         umask=-1 if settings is None else _umask(),
     )
     resume_mode: Resume = "" if resume is None else "always" if resume else "never"

@@ -146,5 +146,5 @@ GROUPS = {
         "--local-ranks-filter",
         "--log-line-prefix-template",
     ),
-    "A standing cluster": ("--name", "--detach", "--attach", "--config"),
+    "A standing cluster": ("--name", "--detach", "--priority", "--attach", "--config"),
 }

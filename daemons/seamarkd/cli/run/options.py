@@ -11,7 +11,7 @@ from typing import get_args
 
 import click
 
-from seamark._protocol.messages import CpuBinding, GpuBinding, Policy
+from seamark._protocol.messages import HIGHEST_PRIORITY, CpuBinding, GpuBinding, Policy
 from seamarkd.agent.keeper.imports.preload import PRELOAD
 from seamarkd.cli.options import LocalPath, PathOrBucket, UserPath
 from seamarkd.cli.run.torchrun_options import (
@@ -288,6 +288,15 @@ _OPTIONS = (
     ),
     click.option("-m", "--module", is_flag=True, envvar=pet("--module"), help="SCRIPT is a module, as in python -m."),
     click.option("--detach", is_flag=True, help="Submit the job to the cluster, and return at once."),
+    click.option(
+        "--priority",
+        type=click.IntRange(-HIGHEST_PRIORITY, HIGHEST_PRIORITY),
+        default=0,
+        show_default=True,
+        metavar="N",
+        help="On a standing cluster, start before the jobs with a lower priority. If there is no room, pause the "
+        "fewest of those that lose no step by it. They resume later (docs/operate/hosts.md).",
+    ),
     click.option("--attach", metavar="JOB", help="Watch this job of the cluster. Ctrl-C leaves it running."),
     click.option("-q", "--quiet", is_flag=True, help="Print only Seamark's own lines, not what the ranks write."),
     click.option(

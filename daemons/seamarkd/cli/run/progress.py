@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from rich.text import Text
 
+from seamark._protocol import cause_codes
 from seamark._protocol.messages import (
     CONTINUED_WITHOUT,
     DIFFERS,
@@ -284,6 +285,8 @@ def recovery_line(incident: Incident, step_seconds: float) -> str:
     """Describes the step from which a job resumed and the time that it lost. ``step_seconds`` is 0 if unknown."""
     step, steps, paused = restored_step(incident), repeated_steps(incident), pause(incident)
     resumed = f"resumed from step {step}" if step >= 0 else "restarted"
+    if steps <= 0 and incident.failures[0].cause.code == cause_codes.PAUSE:
+        return f"{resumed} after a pause of {format_duration(paused)}"
     if incident.outcome == CONTINUED_WITHOUT:
         resumed = f"{resumed} without the lost ranks" if step >= 0 else "continued without the lost ranks"
     may_be_more = is_lower_bound(incident)
@@ -319,7 +322,7 @@ def of_job(status: JobStatus, text: str) -> Text:
 
 def is_saving(status: JobStatus) -> bool:
     """Whether the job is ending and waits for its emergency checkpoint. A draining host also writes one."""
-    return status.state == "STOPPING" and status.activity == IS_SAVING
+    return status.state == "STOPPING" and status.activity == IS_SAVING and not status.is_paused
 
 
 def progress_line(status: JobStatus, shards: str) -> Text:

@@ -16,6 +16,7 @@ from rich.text import Text
 from seamark._base.shortening import shortened
 from seamarkd.common.counts import counted
 from seamarkd.common.jobs import restarts_of
+from seamarkd.views.activity import state_of
 from seamarkd.views.protection import describe_protection, warnings
 from seamarkd.views.status import (
     MEMBERS_SHOWN,
@@ -70,7 +71,7 @@ def draw(report: Report, *, verbose: bool = False) -> Group:
     limit = len(report.nodes) + len(report.gpus) + len(report.jobs) if verbose else ROWS_SHOWN
     parts += _limited([_node(row) for row in report.nodes], limit, optional=("agent version", "failures", "since"))
     parts += _limited([_gpus(row) for row in report.gpus], limit)
-    parts += _limited([_job(row) for row in report.jobs], limit, optional=("user", "submitted"))
+    parts += _limited([_job(row) for row in report.jobs], limit, optional=("user", "submitted", "priority"))
     parts += _protection(report.jobs, limit)
     if report.datasets:
         parts.append(_table([_dataset(row) for row in report.datasets]))
@@ -247,7 +248,8 @@ def _job(row: JobRow) -> Row:
         "job": job.job,
         "user": row.user,
         "submitted": date_and_time(submitted_at) if submitted_at >= 0 else "",
-        "state": job.state.lower(),
+        "priority": str(job.priority or ""),
+        "state": state_of(job),
         "iteration": str(max(job.iteration, 0)),
         "restarts": str(restarts_of(job)),
         "ranks": ranks_cell(job),

@@ -12,20 +12,19 @@ from seamarkd.common.counts import counted
 from seamarkd.common.jobs import ENDED
 from seamarkd.coordinator.model.cluster import Cluster
 from seamarkd.coordinator.model.jobs.job import Job, slots_by_node
+from seamarkd.coordinator.model.nodes.queue import in_order
 
 HOLDERS = 8
 """Maximum number of slot-holding jobs listed for a queued job. Jobs with the most slots come first."""
 
 
 EXPLAINED = 50
-"""Maximum number of queued jobs whose slot holders are looked up, in submission order."""
+"""Maximum number of queued jobs whose slot holders are looked up, in the order of the queue."""
 
 
 def details_of_all(cluster: Cluster, now: float) -> dict[str, JobDetails]:
     """The details of all jobs for ``seamark status``."""
-    waiting = sorted(
-        (job for job in cluster.jobs.values() if job.state == "PENDING"), key=lambda job: job.origin.submitted_at
-    )
+    waiting = [job for job in in_order(cluster) if job.state == "PENDING"]
     found = {name: _details(job) for name, job in cluster.jobs.items()}
     return found | {job.spec.name: _with_holders(cluster, now, job) for job in waiting[:EXPLAINED]}
 
@@ -52,8 +51,7 @@ def _sizes(cluster: Cluster, job: Job) -> dict[str, int]:
 
 def _holders(cluster: Cluster, job: Job, lacks: Collection[str]) -> list[SlotHolder]:
     """The jobs that use slots of these nodes, those with the most slots first."""
-    # The nodes of a shared cluster are all on one host, and share its slots.
-    is_shared = any(node.user for node in cluster.nodes.values())
+    is_shared = cluster.is_one_host
     holders = [
         SlotHolder(other.spec.name, count, other.places.placed_at)
         for other in cluster.jobs.values()

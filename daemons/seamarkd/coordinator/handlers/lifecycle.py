@@ -19,6 +19,7 @@ from seamark._base.environment import COMMAND
 from seamark._base.job_settings import SAVE_TIMEOUT
 from seamark._base.shortening import listed, shortened, without_full_stop
 from seamark._failures.backoff import SHORT_LIFE, pause
+from seamark._protocol import cause_codes
 from seamark._protocol.messages import (
     BUCKET_UNREACHABLE,
     HOSTS_MISSING,
@@ -62,7 +63,15 @@ from seamarkd.coordinator.model.failures.interruptions import (
 )
 from seamarkd.coordinator.model.failures.outcomes import at_restart, decisions
 from seamarkd.coordinator.model.failures.policy import decide
-from seamarkd.coordinator.model.jobs.job import Job, dataset_status, job_health, run_of, slots_by_node, take_store
+from seamarkd.coordinator.model.jobs.job import (
+    Job,
+    dataset_status,
+    demand,
+    job_health,
+    run_of,
+    slots_by_node,
+    take_store,
+)
 from seamarkd.coordinator.model.jobs.notes import add_note
 from seamarkd.coordinator.model.jobs.parts import State
 from seamarkd.coordinator.model.jobs.progress import open_outage, outage_timeout_of, suspects_outage
@@ -72,6 +81,7 @@ from seamarkd.coordinator.model.nodes.gpus import assign
 from seamarkd.coordinator.model.nodes.links import connected
 from seamarkd.coordinator.model.nodes.node_states import begins_fault
 from seamarkd.coordinator.model.nodes.placement import fill, place, waits_for
+from seamarkd.coordinator.model.nodes.priorities import pause_of, to_pause
 from seamarkd.coordinator.model.nodes.queue import free_in_turn, in_order, waits_for_other_jobs
 from seamarkd.coordinator.model.nodes.spares import warm_first
 from seamarkd.coordinator.model.training.saves import cut_off_last_saves
@@ -132,6 +142,11 @@ def _only_on(job: Job) -> str:
     return f"its ranks may run only on {listed(job.places.only_on)}"
 
 
+def _say_waiting(job: Job, sentence: str, activity: str) -> None:
+    paused = f"paused for {job.places.pause.urgent}; " if job.places.pause is not None else ""
+    job.texts.say(paused + sentence, activity)
+
+
 class Lifecycle:
     """Starts, restarts, suspends and ends jobs."""
 
@@ -143,10 +158,16 @@ class Lifecycle:
     # --- start -----------------------------------------------------------------------------------------------
 
     def start(self, now: float, job: Job) -> list[Effect]:
-        """Gives all ranks a slot and starts them. The nodes of the previous start are preferred."""
+        """Gives all ranks a slot and starts them, or pauses lower jobs to make room.
+
+        The nodes of the previous start are preferred.
+        """
         # An exception names the job itself, because a message about another job may have led to this start.
         with concerning(job.spec.name):
-            return self._start(now, job)
+            effects = self._start(now, job)
+            for lower in to_pause(self._cluster, now, job) if job.state == "PENDING" else ():
+                effects += self._pause(now, lower, job)
+            return effects
 
     def _start(self, now: float, job: Job) -> list[Effect]:
         cluster = self._cluster
@@ -163,12 +184,13 @@ class Lifecycle:
             if result := hosts.gives_up(waited, job.spec, usable, has_run=has_run):
                 return self.end(now, job, "FAILED", result, code=HOSTS_MISSING)
             missing = hosts.waits_for(now, job.spec, usable, has_run=has_run)
-        slots = None if missing else place(job.spec, free, cluster.links, slots_by_node(job))
+        spec = demand(job, free)
+        slots = None if missing else place(spec, free, cluster.links, slots_by_node(job))
         if slots is not None and job.state == "PENDING":
             in_turn, earlier = free_in_turn(cluster, now, job, free)
-            slots = place(job.spec, in_turn, cluster.links)
+            slots = place(spec, in_turn, cluster.links)
             if slots is None:
-                job.texts.say(f"waits in the queue behind {listed(earlier)}", IS_QUEUED)
+                _say_waiting(job, f"waits in the queue behind {listed(earlier)}", IS_QUEUED)
                 return []
         before = set(slots_by_node(job))
         if slots is None:
@@ -177,7 +199,7 @@ class Lifecycle:
             is_queued = not missing and waits_for_other_jobs(cluster, job, free)
             agent_away = bool(job.origin.user) and not cluster.serves(now, job.origin.user)
             sentence = waits_for(
-                job.spec,
+                spec,
                 free,
                 cluster.links,
                 agent_away=agent_away,
@@ -187,7 +209,7 @@ class Lifecycle:
             )
             if job.places.only_on:
                 sentence += f"; {_only_on(job)}"
-            job.texts.say(sentence, IS_QUEUED if is_queued else IS_OTHERWISE_BUSY)
+            _say_waiting(job, sentence, IS_QUEUED if is_queued else IS_OTHERWISE_BUSY)
             if job.state == "PENDING":
                 return []
             job.places.queued_since = now
@@ -197,6 +219,7 @@ class Lifecycle:
         former = (job.places.former_nodes | before) - nodes.keys()
         job.places.former_nodes = former
         job.slots = slots
+        job.places.pause = None
         job.places.gpus = {node: gpus for node, gpus in job.places.gpus.items() if node in nodes}
         self._take_nodes(job, nodes)
         job.places.placement, job.places.most_ranks = 0, len(slots)
@@ -287,7 +310,7 @@ class Lifecycle:
         return [persist(job)]
 
     def use_free_slots(self, now: float) -> list[Effect]:
-        """Gives free slots to jobs in the order of their submission."""
+        """Gives free slots to jobs in the order of the queue."""
         if self._cluster.suspended:
             return []
         effects: list[Effect] = []
@@ -395,6 +418,17 @@ class Lifecycle:
                 change_state(job, "suspend", SUSPENDED)
                 effects += self._stop_workers(now, job, final=True)
         return effects
+
+    def _pause(self, now: float, job: Job, urgent: Job) -> list[Effect]:
+        """Suspends a job to make room for ``urgent``. It then waits in the queue like any other."""
+        why = f"paused for {urgent.spec.name}, which has priority {urgent.spec.priority}"
+        job.places.pause = pause_of(job, urgent)
+        job.ending.outcome = "PENDING"
+        job.texts.say(f"is being {why}")
+        job.restart.reason = ""
+        job.restart.interruption = of_whole_job(now, job, why, cause_codes.PAUSE)
+        change_state(job, "suspend", why)
+        return self._stop_workers(now, job, final=True)
 
     def _stop_workers(self, now: float, job: Job, *, final: bool) -> list[Effect]:
         cluster = self._cluster
@@ -616,6 +650,8 @@ class Lifecycle:
         job.processes.clear()
         if self._cluster.suspended:
             job.texts.say(SUSPENDED)
+        elif job.places.pause is not None:
+            _say_waiting(job, "waits in the queue", IS_QUEUED)
         else:
             job.texts.begin(IS_UNHEARD)
         job.places.queued_since = now
@@ -661,6 +697,8 @@ def _grace(job: Job) -> float:
         # The state is in the memory of the hosts, and a rank may wait for ever in a collective with a dead peer.
         return 0.0
     saves = job.state == "STOPPING" and job.ending.outcome == "PENDING"
+    if saves and job.places.pause is not None:
+        return job.places.pause.grace
     return SAVE_TIMEOUT.read_or_default(job.spec.env) if saves else STOP_GRACE
 
 

@@ -6,7 +6,7 @@ All handlers share this. It makes no decision about a job: see ``handlers/lifecy
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import get_args, get_type_hints
 
 from msgspec import Struct, field
@@ -224,10 +224,21 @@ class Cluster:
             for node, count in places.items():
                 used[node] = used.get(node, 0) + count
         for job in self.jobs.values():
-            for node, count in slots_by_node(job).items() if job.state not in ENDED and job is not without else ():
-                is_whole = COMMAND in job.spec.env and node in self.nodes
-                used[node] = used.get(node, 0) + (self.nodes[node].slots if is_whole else count)
+            for node, count in self.slots_of(job).items() if job.state not in ENDED and job is not without else ():
+                used[node] = used.get(node, 0) + count
         return used
+
+    def slots_of(self, job: Job) -> Mapping[str, int]:
+        """The slots that a job keeps from others, by node. A command that starts its own ranks keeps all."""
+        counts = slots_by_node(job)
+        if COMMAND not in job.spec.env:
+            return counts
+        return {node: self.nodes[node].slots if node in self.nodes else count for node, count in counts.items()}
+
+    @property
+    def is_one_host(self) -> bool:
+        """Whether this is a shared cluster, whose nodes all have the slots of one host."""
+        return any(node.user for node in self.nodes.values())
 
     def jobs_on(self, node: str) -> list[str]:
         """The jobs that have ranks on this node."""
@@ -248,9 +259,20 @@ class Cluster:
         A job runs only on nodes of its own user. The nodes of a shared cluster are all on one host and share its slots.
         A job keeps a node that it avoids only if it is there already, and can't run without it.
         A command that starts its own ranks may use any GPU, so it shares no node with another job.
+        A paused job gets only the nodes that it has left, unless one of them is out of use.
         """
+        found = self._free_on_usable_nodes(now, job)
+        if job.places.pause is not None and (left := job.places.pause.nodes):
+            kept = {node: found[node] for node in left if node in found}
+            if len(kept) == len(left):
+                return kept
+            # The missing node may not have found this coordinator yet.
+            return kept | found if now >= self.settles_at else {}
+        return found
+
+    def _free_on_usable_nodes(self, now: float, job: Job) -> dict[str, int]:
         taken = self.used_slots(without=job)
-        if any(node.user for node in self.nodes.values()):
+        if self.is_one_host:
             taken = dict.fromkeys(self.nodes, sum(taken.values()))
         own, is_whole = [node for node in slots_by_node(job) if node in self.nodes], COMMAND in job.spec.env
         # One more sign puts a node on trial into quarantine, so it comes after all other suspects.

@@ -62,9 +62,9 @@ def causes_in_process(now: float, job: Job) -> list[Failure]:
     return [*replaced, of_whole_job(now, job, UNPUBLISHED)]
 
 
-def of_whole_job(now: float, job: Job, sentence: str) -> Failure:
+def of_whole_job(now: float, job: Job, sentence: str, code: str = "") -> Failure:
     """Builds the ``Failure`` for a restart that no rank caused."""
-    cause = Cause(kind="restart", text=sentence)
+    cause = Cause(kind="restart", text=sentence, code=code)
     incarnation = f"restart {job.incidents.count + 1}"
     return Failure("faulted", job.spec.name, incarnation, -1, "", job.iteration, cause, -1.0, now, now, COORDINATOR)
 

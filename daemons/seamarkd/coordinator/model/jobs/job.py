@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 
 from msgspec import Struct, field
+from msgspec.structs import replace
 
 from seamark._protocol.messages import (
     DatasetStatus,
@@ -101,6 +102,13 @@ class Job(Struct):
 def submitted(now: float, spec: JobSpec, submission: str = "", user: str = "") -> Job:
     """Returns a new job, which waits for its nodes."""
     return Job(spec, Origin(now, submission, user), Restart(RestartBudget(spec.max_restarts)))
+
+
+def demand(job: Job, nodes: Collection[str]) -> JobSpec:
+    """Returns the spec by which a job is placed on ``nodes``. A paused job that returns to its own needs them all."""
+    if job.places.pause is not None and nodes and set(nodes) == set(job.places.pause.nodes):
+        return replace(job.spec, min_nodes=len(nodes))
+    return job.spec
 
 
 def slot_index(job: Job) -> SlotIndex:

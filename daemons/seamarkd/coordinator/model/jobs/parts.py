@@ -120,6 +120,17 @@ class Script(Struct):
     state_text: str = ""
 
 
+class Pause(Struct, frozen=True):
+    """The pause of a job that makes room for one with a higher priority; see ``nodes/priorities.py``."""
+
+    urgent: str
+    """The name of the job that gets the room."""
+    grace: float
+    """The seconds that the ranks have to finish their step and to save."""
+    nodes: tuple[str, ...] = ()
+    """The nodes to which the job returns, in the order of its ranks; empty if any node can read its state."""
+
+
 class Places(Struct):
     """What a job has or had on its nodes, besides its slots."""
 
@@ -130,6 +141,8 @@ class Places(Struct):
     """Unix time since which the job has slots."""
     queued_since: float = -1.0
     """When the job went back to the queue, because no node had room for its next start; negative if it never did."""
+    pause: Pause | None = None
+    """Set from the order to pause until the job has slots again."""
     most_ranks: int = 0
     """The largest number of ranks in this generation."""
     gpus: dict[str, list[str]] = field(default_factory=dict)

@@ -29,7 +29,7 @@ from seamarkd.coordinator.model.failures.incidents import IncidentLog
 from seamarkd.coordinator.model.failures.restart_limits import RestartBudget
 from seamarkd.coordinator.model.failures.restore_errors import RestoreErrors
 from seamarkd.coordinator.model.jobs.job import Job, submitted
-from seamarkd.coordinator.model.jobs.parts import NOT_ENDED, State
+from seamarkd.coordinator.model.jobs.parts import NOT_ENDED, Pause, State
 from seamarkd.coordinator.model.training.checks import JobChecks
 from seamarkd.coordinator.model.training.saves import Disks, Trainings
 
@@ -83,6 +83,7 @@ PLACES = {
     "exited": "ranks.exited",
     "failed": "ranks.failed",
     "placement": "places.placement",
+    "pause": "places.pause",
     "most_ranks": "places.most_ranks",
     "former_nodes": "places.former_nodes",
     "only_on": "places.only_on",
@@ -191,6 +192,7 @@ class JobRecord(Struct, frozen=True, rename=_STORED_NAMES):
     failed_shard_lines: list[str] = []
     firewall_notice: str = ""
     has_ended_unseen: bool = False
+    pause: Pause | None = None
     command: str = ""
     resume: Resume = ""
     variables: StoredVariables | None = None

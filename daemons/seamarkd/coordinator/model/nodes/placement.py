@@ -139,6 +139,8 @@ def beyond_a_guest(spec: JobSpec, slots: Mapping[str, int]) -> str:
         return "you have no agent in this cluster to run your jobs: start it with seamark up"
     if spec.min_nodes > 1:
         return f"--nnodes {spec.min_nodes}: a shared cluster runs on one host; write --nnodes 1"
+    if spec.priority > 0:
+        return f"--priority {spec.priority}: only the owner of a shared cluster may go before others; write 0 or less"
     return ""
 
 

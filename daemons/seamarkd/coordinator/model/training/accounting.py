@@ -17,6 +17,7 @@ from msgspec import Struct, field
 from msgspec.structs import replace
 
 from seamark._base.shortening import shortened
+from seamark._protocol import cause_codes
 from seamark._protocol.messages import Cause, Failure, FaultCost, Incident
 from seamarkd.common.detectors import QUARANTINE, bad_step_in, is_bad_step, is_planned
 from seamarkd.common.jobs import first_line
@@ -254,6 +255,8 @@ def stood_still(root: Failure) -> float:
 
 def cause_word(cause: Cause) -> str:
     """The cause in a word or two, by which faults are counted: ``SIGKILL``, ``exit code 3``, ``ValueError``."""
+    if cause.code == cause_codes.PAUSE:
+        return "pause"
     if cause.kind == "signal":
         return signal_name(cause.status) if cause.status else "killed"
     if cause.kind == "exit":

@@ -31,19 +31,26 @@ class JobProtection:
     Attributes:
         at_risk, snapshot, warm_spare: as in ``Pace``.
         is_between_loops: no steps are expected now.
+        longest_gap: the most seconds between two reports of steps; 0 until there were two.
     """
 
     def __init__(self) -> None:
         self.at_risk = {place: Curve() for place in PLACES}
         self.snapshot, self.warm_spare = Curve(), Curve()
         self.is_between_loops = False
+        self.longest_gap = 0.0
         self._report: SnapshotReport | None = None
         self._since: dict[str, tuple[int, float]] = {}
         """For each storage location, the step that it holds and when that step was first reported."""
-        self._reported_at = self._longest_gap = self._next_save_at = 0.0
+        self._reported_at = self._next_save_at = 0.0
         self._stepped_at: float | None = None
         self._has_stepped = False
         """Whether a step has completed. No stall is reported earlier, because the first step may compile the model."""
+
+    @property
+    def state_bytes(self) -> int:
+        """The size of the job's state; 0 if it is not known."""
+        return self._report.state_bytes if self._report is not None else 0
 
     def interrupted(self) -> None:
         """Pauses stall detection while the ranks restart and restore their state."""
@@ -69,7 +76,7 @@ class JobProtection:
     def stepped(self, now: float) -> None:
         """Records that the ranks have completed steps, and updates the longest gap between steps."""
         if self._stepped_at is not None:
-            self._longest_gap = max(self._longest_gap, now - self._stepped_at)
+            self.longest_gap = max(self.longest_gap, now - self._stepped_at)
         self._stepped_at, self._has_stepped = now, True
 
     def set_between_loops(self, now: float, is_between: bool) -> None:
@@ -81,7 +88,7 @@ class JobProtection:
     def still_for(self, now: float) -> float:
         """Returns the seconds since the last step if the job is stalled, else 0; see ``JobStatus.still_for``."""
         gap = 0.0 if self._stepped_at is None or self.is_between_loops else now - self._stepped_at
-        return gap if self._has_stepped and gap > max(STILL_AFTER, LONGER_THAN_EVER * self._longest_gap) else 0.0
+        return gap if self._has_stepped and gap > max(STILL_AFTER, LONGER_THAN_EVER * self.longest_gap) else 0.0
 
     def saved(self, now: float, step: int) -> None:
         """Records that this job has saved a checkpoint of ``step``."""
