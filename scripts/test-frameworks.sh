@@ -99,8 +99,10 @@ for name; do
         ;;
     torchao)
         install torchao bitsandbytes
+        # With it, bitsandbytes would ask a hub for code at its import.
+        python -m pip uninstall --quiet --yes kernels
         python -m pytest tests/unit/client/tracking/test_low_bit_libraries.py
-        python -m pytest tests/integration/auto_resume/test_failures.py -k torchao
+        python -m pytest tests/integration/auto_resume/test_failures.py -k "torchao or bitsandbytes"
         on_gpus 2 python -m pytest tests/gpu/test_low_bit_on_gpus.py
         ;;
     loggers)

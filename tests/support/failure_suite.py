@@ -29,18 +29,18 @@ class Adapter(NamedTuple):
     ranks: int = 2
 
 
-def unchanged(script: str, module: str) -> Adapter:
-    return Adapter([SCRIPTS / script], ("--auto-resume", "--preload", f"numpy,torch,torch._dynamo,{module}"))
+def unchanged(script: str, module: str, *arguments: str) -> Adapter:
+    return Adapter(
+        [SCRIPTS / script, *arguments], ("--auto-resume", "--preload", f"numpy,torch,torch._dynamo,{module}")
+    )
 
 
 def with_fsdp1(*arguments: str, ranks: int = 2) -> Adapter:
-    adapter = unchanged("fsdp1_loop.py", "torch.distributed.fsdp")
-    return adapter._replace(command=[*adapter.command, *arguments], ranks=ranks)
+    return unchanged("fsdp1_loop.py", "torch.distributed.fsdp", *arguments)._replace(ranks=ranks)
 
 
 def with_torchao(kind: str) -> Adapter:
-    adapter = unchanged("torchao_loop.py", "torch.distributed.fsdp,torchao.float8,torchao.optim")
-    return adapter._replace(command=[*adapter.command, kind])
+    return unchanged("torchao_loop.py", "torch.distributed.fsdp,torchao.float8,torchao.optim", kind)
 
 
 ADAPTERS = {
@@ -52,6 +52,7 @@ ADAPTERS = {
     "torchao-adamw8bit": with_torchao("adamw8bit"),
     "torchao-float8": with_torchao("float8"),
     "transformers": unchanged("transformers_trainer.py", "transformers.trainer"),
+    "bitsandbytes": unchanged("transformers_trainer.py", "transformers.trainer", "adamw_bnb_8bit"),
     "lightning": unchanged("lightning_trainer.py", LIGHTNING),
     "deepspeed": unchanged("deepspeed_loop.py", "torch.utils.cpp_extension,deepspeed"),
     "torchtitan": Adapter(
@@ -130,5 +131,5 @@ def check_failures(home: Path, adapter: Adapter) -> None:
         assert after_exception.start >= after_kill.start > after_sigterm.start, "these resume from memory"
         assert on_new_host.start >= first.stop, "this resumes from the disk"
         assert all(span.start > on_new_host.start for span in after_the_end), "this resumes from memory"
-    assert not re.search("differ|without auto-resume|not restored|internal error", terminal), terminal
+    assert not re.search("differ|without auto-resume|[Nn]ot restored|internal error", terminal), terminal
     assert not list(out.rglob("_seamark*"))

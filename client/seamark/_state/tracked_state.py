@@ -424,7 +424,8 @@ def _wanted(saved: Any) -> Any:
 
 def _has_torch_state(thing: object) -> bool:
     """Whether ``thing`` is an optimizer whose ``state_dict`` is known to have all of its ``state``."""
-    return getattr(type(thing), "state_dict", None) is torch.optim.Optimizer.state_dict
+    method = getattr(type(thing), "state_dict", None)
+    return getattr(method, "__module__", None) in ("torch.optim.optimizer", "bitsandbytes.optim.optimizer")
 
 
 def _is_whole(thing: Any) -> bool:

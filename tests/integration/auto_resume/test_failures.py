@@ -19,6 +19,7 @@ pytestmark = pytest.mark.timeout(1500)
 NEEDS = {"deepspeed": with_deepspeed.needs_deepspeed, "torchtitan": with_torchtitan.needs_torchtitan}
 needs_torchao = pytest.mark.skipif(importlib.util.find_spec("torchao") is None, reason="needs torchao")
 NEEDS |= {"torchao-adamw8bit": needs_torchao, "torchao-float8": needs_torchao}
+NEEDS["bitsandbytes"] = pytest.mark.skipif(not importlib.util.find_spec("bitsandbytes"), reason="needs bitsandbytes")
 
 
 @pytest.fixture(params=[pytest.param(name, marks=NEEDS.get(name, ())) for name in ADAPTERS])

@@ -1,4 +1,6 @@
-"""The Trainer of transformers, with evaluations and checkpoints."""
+"""The Trainer of transformers, with evaluations and checkpoints. Any argument names its optimizer."""
+
+import sys
 
 from small_training import EPOCHS, HELD_OUT, ROWS, Net, finish
 from transformers import Trainer, TrainingArguments
@@ -18,6 +20,7 @@ arguments = TrainingArguments(
     prediction_loss_only=True,
     report_to="none",
     disable_tqdm=True,
+    **({"optim": sys.argv[1]} if sys.argv[1:] else {}),
 )
 training, held_out = ([{"rows": row} for row in rows] for rows in (ROWS, HELD_OUT))
 trainer = Trainer(model, arguments, train_dataset=training, eval_dataset=held_out)
