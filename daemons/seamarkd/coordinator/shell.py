@@ -31,6 +31,7 @@ from seamark._protocol.messages import (
     Decisions,
     DecisionsRequest,
     FailureEvent,
+    FollowJob,
     ForgetNode,
     Incidents,
     ListLogs,
@@ -75,6 +76,7 @@ from seamarkd.coordinator.shards.records import ShardChanges
 from seamarkd.coordinator.storage.account_table import MOST_RECORDS, TIDY_INTERVAL
 from seamarkd.coordinator.storage.environment_cleanup import without_old_environment
 from seamarkd.coordinator.storage.job_copier import JobCopier
+from seamarkd.coordinator.storage.run_histories import RunHistories
 from seamarkd.coordinator.storage.store import Store
 from seamarkd.errors import DatabaseFileError, LostConnectionError, LostLeadershipError
 from seamarkd.metrics.reading import Finish, most_frequent
@@ -183,6 +185,7 @@ class CoordinatorShell:
         self._disk = ThreadPoolExecutor(1, "seamark-manifest")
         self._copier = JobCopier(database, self._disk, self._copied)
         self._backups = database.schedule_backups(self._disk, copies)
+        self._histories = RunHistories(database, self._disk, partial(self._save_accounts, all_jobs=True))
         self._tasks: set[asyncio.Task[Any]] = set()
         for job in jobs:
             if job.books and (job.state in ENDED or not job.unconfirmed):
@@ -226,6 +229,8 @@ class CoordinatorShell:
             self._closing = True
             await self._committer
         await self._copier.close()
+        await asyncio.gather(*self._tasks)
+        self._write_histories(is_last_chance=True)
         await asyncio.gather(*self._tasks)
         # Nodes may have begun to drain since the last tick. The next coordinator must not take them for lost.
         self.core.history.update(time.monotonic())
@@ -305,6 +310,8 @@ class CoordinatorShell:
         if isinstance(message, ReportRequest):
             self._run(self._report(route, message))
             return
+        if isinstance(message, FollowJob) and message.is_recording and message.job in self.core.jobs:
+            self._histories.recorded_by_command(time.monotonic(), self.core.jobs[message.job])
         in_memory = isinstance(message, DecisionsRequest) and self._has_shards(message.job)
         if isinstance(message, Query) and not in_memory:
             self._queries.add(route, message)
@@ -437,6 +444,14 @@ class CoordinatorShell:
         if self.core.accounts.is_due(now) and not self.core.cluster.trouble and not self._saving_accounts.locked():
             self._run(self._save_accounts())
         self._backups.start_if_due()
+        self._write_histories()
+
+    def _write_histories(self, *, is_last_chance: bool = False) -> None:
+        # Any other coordinator runs inside the command that records its job.
+        if self.core.cluster.account:
+            jobs = self.core.jobs.values()
+            for entry in self._histories.take_due(time.monotonic(), jobs, is_last_chance=is_last_chance):
+                self._run(self._histories.write(entry))
 
     def _perform(self, effects: list[Effect], *, retries: bool = False) -> None:
         """Carries out ``effects`` in order. With ``retries``, changes that could not be stored are tried again."""

@@ -14,6 +14,7 @@ from seamarkd.cli.run.job_signals import (
     REPEAT_AFTER,
     SECOND_CTRL_C_WITHIN,
     JobSignals,
+    stopping_signals,
 )
 from seamarkd.common.worker_exits import PREEMPTION_GRACE
 
@@ -164,3 +165,11 @@ def test_only_sigterm_to_the_command_with_the_daemons_says_that_the_master_leave
     assert stop.master_leaves is is_launcher
     signals.received(0.1, signal.SIGINT)
     assert asked(signals, 0.1) == ([replace(stop, master_leaves=False)] if is_launcher else [])
+
+
+@pytest.mark.parametrize(("environ", "stops"), [({}, False), ({"SLURM_JOB_ID": "7"}, True)])
+def test_sigterm_stops_a_job_of_a_standing_cluster_only_under_a_scheduler(environ, stops):
+    signals = JobSignals("job", terminal=False, stops_at=stopping_signals(environ))
+    signals.received(0.0, signal.SIGTERM)
+    assert bool(asked(signals, 0.0)) is stops
+    assert signals.left_at == (0 if stops else signal.SIGTERM)

@@ -22,7 +22,7 @@ from seamarkd.agent.host.directory_watch import DirectoryWatch
 from seamarkd.agent.host.log_files import stderr_copy
 from seamarkd.agent.host.log_limits import BLOCK, LogWatch
 from seamarkd.agent.host.log_spool import LogSpools, create_log_if_room
-from seamarkd.agent.host.own_logs import create_log
+from seamarkd.agent.host.own_logs import create_log, create_log_directory
 from seamarkd.agent.host.state_directory import JobRecord, JobRecords
 from seamarkd.agent.keeper.base.memory import find_memory
 from seamarkd.agent.rules.core import Agent
@@ -220,10 +220,11 @@ class RunningJobs:
 
         They get a spool only if the disk is full, because the fork server still reports after this process is killed.
         """
-        directory = Path(self._node.spec(job).log_dir)
+        spec = self._node.spec(job)
+        directory = Path(spec.log_dir)
         if self.spools and is_out_of_room(directory, BLOCK):
             return self.spools.open(directory / name).address
-        directory.mkdir(parents=True, exist_ok=True)
+        create_log_directory(directory, spec.umask)
         return str(create_log(directory / name))
 
     def let_go(self) -> None:

@@ -75,6 +75,17 @@ def create_log(wanted: Path) -> Path:
         return free
 
 
+def create_log_directory(directory: Path, umask: int) -> None:
+    """Creates a job's log directory and its parents, which may get its outputs too, with ``JobSpec.umask``."""
+    is_default = directory.name == "logs" and directory.parent.parent.name in JOBS_DIRECTORIES
+    missing = [path for path in (directory, *directory.parents) if not os.path.lexists(path)]
+    directory.mkdir(parents=True, exist_ok=True)
+    for path in missing if umask >= 0 and not is_default else ():
+        # Some network file systems refuse chmod(2).
+        with suppress(OSError):
+            path.chmod((path.stat().st_mode & stat.S_ISGID) | (0o777 & ~umask))
+
+
 def find_log(wanted: Path) -> Path:
     """The log file that ``create_log`` has returned for this name; ``wanted`` if there is none yet."""
     return _find(wanted)[0] or wanted

@@ -85,8 +85,11 @@ class EarlierStates:
         """Whether a stopped run has been named."""
         self._is_sent = False
 
-    def start(self) -> None:
-        """Begins to read. If the answer comes at once, it names a stopped run before the job starts."""
+    def start(self, *, waits: bool = False) -> None:
+        """Begins to read. If the answer comes at once, it names a stopped run before the job starts.
+
+        With ``waits``, which is for a command that returns after the submission, the answer may take some seconds.
+        """
         location = _location_of(self._spec)
         if not location and AUTO_RESUME not in self._spec.env:
             return
@@ -98,7 +101,8 @@ class EarlierStates:
                 bucket.prepare_access(url)
         thread = threading.Thread(target=self._read, name="seamark-earlier-states", daemon=True)
         thread.start()
-        thread.join(0.0 if buckets else LOCAL_WAIT)
+        patience = 0.0 if buckets else LOCAL_WAIT
+        thread.join(job_history.PATIENCE if waits else patience)
         self._print()
 
     def pass_on(self, coordinator: DaemonClient) -> None:

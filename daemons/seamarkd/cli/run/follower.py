@@ -513,7 +513,9 @@ class Follower:
             self._print(status.unsaved)
         terminated = self._signals.terminated
         may_look = self._verbose or self._has_checkpoint_dir
-        lines = saved_lines(status, self._command, terminated=terminated, says_if_none_is_kept=may_look)
+        lines = saved_lines(
+            status, self._command, terminated=terminated, says_if_none_is_kept=may_look, is_watcher=not self._command
+        )
         if good and len(lines) == 1:
             result.append(printable(f"; {lines.pop()}"))
         for text in lines:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from seamark._base.shell import seamark_command
 from seamark._protocol import messages
 from seamark._protocol.messages import JobStatus, Note
 from seamarkd.cli.run.next_command import command_line, with_half_batch, with_options, without_parent
@@ -74,7 +75,12 @@ def _how_to_begin_anew(command: Command) -> list[str]:
 
 
 def saved_lines(
-    status: JobStatus, command: Command | None, *, terminated: bool = False, says_if_none_is_kept: bool = True
+    status: JobStatus,
+    command: Command | None,
+    *,
+    terminated: bool = False,
+    says_if_none_is_kept: bool = True,
+    is_watcher: bool = False,
 ) -> list[str]:
     """Returns the lines that say which steps an ended job has saved, and how it goes on.
 
@@ -83,6 +89,7 @@ def saved_lines(
         command: None if another command has submitted the job.
         terminated: whether this command has received SIGTERM.
         says_if_none_is_kept: whether the user may look for a checkpoint of a job that has succeeded.
+        is_watcher: whether this is ``--attach`` to a job of a standing cluster, which can submit the job again.
     """
     lines = []
     for note in status.last_lines:
@@ -95,13 +102,13 @@ def saved_lines(
                 if says_if_none_is_kept:
                     lines.append(NO_KEPT_STATE)
             case messages.RESUME | messages.RESUME_IF_LOADED:
-                lines += _how_to_resume(status, note, command)
+                lines += _how_to_resume(status, note, command, is_watcher=is_watcher)
             case _:
                 lines += [note.text, *suggestion(note, command)]
     return lines
 
 
-def _how_to_resume(status: JobStatus, note: Note, command: Command | None) -> list[str]:
+def _how_to_resume(status: JobStatus, note: Note, command: Command | None, *, is_watcher: bool) -> list[str]:
     # A job with shards has a hint of its own, which may have further options.
     if status.datasets or status.end_code in ENDS_AGAIN:
         return []
@@ -112,6 +119,8 @@ def _how_to_resume(status: JobStatus, note: Note, command: Command | None) -> li
     if note.code == messages.RESUME_IF_LOADED:
         advice += ", if the script loads that state"
     line = command.line_without_flags(left_out) if command else ""
+    if is_watcher:
+        line = seamark_command("resume", status.job)
     return [
         f"{advice}, run: {line}" if line else f"{advice}, run the job's command again",
         *(f"leave out {flag}, which would delete that state" for flag in left_out),

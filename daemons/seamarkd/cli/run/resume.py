@@ -51,7 +51,7 @@ def resume(job: str, env: tuple[str, ...], accept_env: bool, config: Path | None
         variables = environment_for(submission, os.environ, assigned_variables(env), accepts_changes=accept_env)
         spec = replace(submission.spec, env=variables)
         earlier_states = EarlierStates(spec, is_launcher=False)
-        earlier_states.start()
+        earlier_states.start(waits=True)
         follower = Follower(coordinator, job)
         follower.on_status = lambda _: earlier_states.pass_on(coordinator)
         # --no-resume has discarded the shards of the run before this job, and does not mean the job's own.

@@ -40,7 +40,7 @@ from seamark._protocol.messages import (
     SubmitJob,
 )
 from seamarkd.common.effects import Send
-from seamarkd.common.jobs import ENDED, LATE
+from seamarkd.common.jobs import ENDED, LATE, shown_command
 from seamarkd.common.one_account import serves_one_account
 from seamarkd.common.worker_exits import preemption_grace
 from seamarkd.coordinator.handlers.found_states import place_to_read
@@ -66,6 +66,8 @@ LISTED_TEXT = MAX_BODY // 8
 
 A message of this size takes milliseconds.
 """
+COMMAND_SHOWN = 200
+"""Maximum length of a job's command in the status."""
 ENDED_KEPT = 1_000
 """Maximum number of ended jobs that are kept. The oldest are deleted first."""
 
@@ -116,6 +118,7 @@ class UserRequests:
         job.saves.unread = place_to_read(spec)
         job.origin.commands = {request.submission: request.host} if request.host else {}
         job.origin.submitter, job.origin.began_at = request.submitter, now + cluster.unix_offset
+        job.origin.command = shortened(shown_command(spec), COMMAND_SHOWN)
         job.origin.resume = request.resume
         job.origin.variables = request.variables
         log.info("a job was submitted", extra={"job": spec.name, "user": guest or request.submitter or "unknown"})

@@ -13,4 +13,6 @@ them to another disk, ``head_restore`` makes another host the head from such a c
 head from starting again.
 
 Copies of one job (``seamark run --books``): ``job_copies`` has the files, and ``job_copier`` writes them after changes.
+
+``run_histories`` updates the history of a run, beside its checkpoints, for a job that no command follows.
 """
