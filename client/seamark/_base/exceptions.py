@@ -61,6 +61,16 @@ class RestartInterrupt(BaseException):
     """
 
 
+def system_exit(code: int) -> SystemExit:
+    """Returns the exception that ends the process with ``code``, for raising it through a framework's handlers.
+
+    Its argument is text, because a handler may take it for a message. That of Lightning 2.0 fails on a number.
+    """
+    error = SystemExit(str(code))
+    error.code = code
+    return error
+
+
 # Tracebacks and ``seamark.map_failure`` name an exception by its public module.
 for _exception in [value for value in globals().values() if isinstance(value, type)]:
     _exception.__module__ = "seamark.inprocess.exceptions"

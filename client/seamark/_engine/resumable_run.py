@@ -18,7 +18,7 @@ from typing import Any, NamedTuple, NoReturn
 
 from seamark._base.aborts import RunRefused
 from seamark._base.environment import ADDRESS, ALONE, RESUME_STEP
-from seamark._base.exceptions import RestartAbort
+from seamark._base.exceptions import RestartAbort, system_exit
 from seamark._base.job_settings import (
     ACCEPT_DIFFERENCE,
     KEPT_SAVES,
@@ -406,7 +406,7 @@ class ResumableRun:
     def exit(self) -> NoReturn:
         """Ends this process, which has received SIGTERM."""
         self.exits = True
-        sys.exit(EXIT_CODE)
+        raise system_exit(EXIT_CODE)
 
 
 def has_got_sigterm() -> bool:

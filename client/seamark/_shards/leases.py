@@ -12,6 +12,7 @@ from typing import Any, Literal, Self
 from msgspec.structs import replace
 
 from seamark._base.environment import WorkerEnvironment
+from seamark._base.exceptions import system_exit
 from seamark._protocol.codec import UnsendableError
 from seamark._protocol.messages import (
     CompletedShard,
@@ -55,7 +56,8 @@ class HostLeaves(SystemExit, Exception):
     """
 
     def __init__(self, why: str = "") -> None:
-        super().__init__(PREEMPTED_EXIT_CODE)
+        super().__init__(why)
+        self.code = PREEMPTED_EXIT_CODE
         self.why = why
 
 
@@ -125,7 +127,7 @@ class Shards:
         answer = self._line.ask(LeaseShard, most=self._most)
         if answer.kind == "drain":
             log.warning("this process gets no more shards: %s", answer.reason)
-            raise SystemExit(PREEMPTED_EXIT_CODE)
+            raise system_exit(PREEMPTED_EXIT_CODE)
         self.finished = answer.lease is None
         return self._shards(answer)
 

@@ -11,6 +11,7 @@ from seamark._auto.record.fingerprint import ARGUMENTS, differing
 from seamark._auto.run.script_run import ScriptRun
 from seamark._base import kept_sources
 from seamark._base.aborts import RunRefused
+from seamark._base.exceptions import system_exit
 from seamark._base.job_settings import ACCEPT_DIFFERENCE
 from seamark._base.shown_paths import shown_path
 from seamark._torch.group import gather
@@ -41,7 +42,7 @@ def check_code(script: ScriptRun, saved: TrainingStarted | None) -> None:
     if paths := sorted({shown_path(path) for each, _ in found for path in each}):
         script.keep_state()
         tell_user(f"a new host has read {some(paths, ', ')} after an edit, and starts again with the job's version")
-        raise SystemExit(FAILED)
+        raise system_exit(FAILED)
     names = sorted({name for _, each in found for name in each})
     if names and not ACCEPT_DIFFERENCE.read():
         raise RunRefused(

@@ -31,6 +31,7 @@ from seamark._auto.sync.of_run import TRAVELS
 from seamark._base import urls
 from seamark._base.aborts import OtherExperiment
 from seamark._base.environment import CHECKPOINT_DIR, RESUME_FROM
+from seamark._base.exceptions import system_exit
 from seamark._base.job_settings import ACCEPT_DIFFERENCE
 from seamark._base.ladder import Obstacle
 from seamark._base.shortening import run_with
@@ -281,7 +282,7 @@ class RecordedTraining(TrainerRecord):
                 f"Seamark has no complete state of this run, so the script has to start again, and can then load its "
                 f"own {shown_path(path)}"
             )
-            raise SystemExit(FAILED)
+            raise system_exit(FAILED)
 
     def before_restore(self, saved: Metadata, reached: int) -> None:
         """Leaves out variables that have exhausted the memory after earlier resumes."""

@@ -13,7 +13,7 @@ import time
 from typing import NoReturn
 
 from seamark._base.environment import ADDRESS, ALONE, AUTO_RESUME, RESTART_ALL_EXIT_CODE
-from seamark._base.exceptions import ABORT_EXIT_CODE, RestartAbort
+from seamark._base.exceptions import ABORT_EXIT_CODE, RestartAbort, system_exit
 from seamark._protocol.messages import ResumeVerdict
 from seamark._worker.connection.notices import abort_job, print_line, report_verdict
 from seamark._worker.stops.preemption import EXIT_CODE, has_sigterm
@@ -34,7 +34,7 @@ def restart(fall: ResumeVerdict, *, reports: bool, can_raise: bool) -> NoReturn:
         time.sleep(0.05)
     code = EXIT_CODE if has_sigterm() else RESTART_ALL_EXIT_CODE
     if can_raise and _wants_exception():
-        raise SystemExit(code)
+        raise system_exit(code)
     _exit(code)
 
 

@@ -5,13 +5,12 @@ from __future__ import annotations
 import logging
 import os
 import signal
-import sys
 import threading
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from types import FrameType
 
-from seamark._base.exceptions import RestartInterrupt
+from seamark._base.exceptions import RestartInterrupt, system_exit
 from seamark._worker.activity.steps import STEPS
 from seamark._worker.connection.notices import tell_user
 from seamark._worker.user_stops import ask_for_sigterm
@@ -169,4 +168,4 @@ def _save_and_exit() -> None:
     except (Exception, RestartInterrupt) as error:
         log.exception("the checkpoint could not be saved")
         tell_user(f"the on_preemption() callback has failed, and its state is not saved: {error!r}")
-    sys.exit(EXIT_CODE)
+    raise system_exit(EXIT_CODE)

@@ -528,6 +528,16 @@ def test_after_sigterm_a_new_job_continues_at_that_step(monkeypatch, caplog):
     assert "to start again, remove" in caplog.text
 
 
+def test_the_exit_after_sigterm_passes_a_handler_that_reads_its_message(monkeypatch):
+    class Reports(lightning.Callback):
+        def on_exception(self, trainer, module, exception):
+            exits.append((" ".join(exception.args), exception.code))
+
+    exits = Unsaved([])
+    compare(script_with(Reports()), ("on_train_batch_start", 1, "SIGTERM"), again=lambda: new_job(monkeypatch))
+    assert exits.copy() == [("143", 143)]
+
+
 def test_sigterm_after_batches_that_were_only_counted_gives_the_same_result(monkeypatch, caplog):
     # The setting is read from the real environment, which the fixture has replaced in os.environ.
     monkeypatch.setitem(os.environb, b"SEAMARK_MAX_OVERHEAD", b"0.001")
