@@ -74,6 +74,8 @@ def _resuming(trainer: Any) -> Iterator[None]:
     def setup_environment(original: Callable[[], None]) -> None:
         # Only now are there a process group and the module's own callbacks.
         original()
+        if is_on():
+            _check_ranks(trainer)
         of_fit = [callback for callback in trainer.callbacks if _is_a(callback, "SeamarkCallback")]
         if of_fit:
             stack.enter_context(of_fit[0]._protecting(trainer))
@@ -96,6 +98,20 @@ def _resuming(trainer: Any) -> Iterator[None]:
         _fitting.append(trainer)
         stack.callback(_fitting.pop)
         yield
+
+
+def _check_ranks(trainer: Any) -> None:
+    """Refuses a trainer that is the only rank of its job, but would start further ranks under plain Python.
+
+    Lightning 2.0 would train on the first rank's share of the data alone. Later releases raise an error themselves.
+    """
+    devices = getattr(trainer.strategy, "num_processes", 1)
+    if devices > 1 and trainer.world_size == 1:
+        with explained():
+            raise RunRefused(
+                f"the Trainer has {devices} devices, but the job has one rank, which would train on a part of the "
+                f"data: add --nproc-per-node {devices}, or put '-- python' before the script"
+            )
 
 
 def _root_of(trainer: Any) -> str:

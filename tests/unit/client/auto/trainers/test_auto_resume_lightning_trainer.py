@@ -26,6 +26,7 @@ import seamark
 from seamark._auto.install.process import FRAMEWORKS
 from seamark._auto.trainers import adapter as trainer_adapter
 from seamark._auto.trainers.lightning import loop as lightning_loop
+from seamark._base.aborts import RunRefused
 from seamark._engine import pacing
 from seamark._engine.bad_steps.verdicts import BadStep
 from seamark._state.loaders import batches
@@ -575,6 +576,20 @@ def test_the_flag_attaches_to_a_trainer_without_the_callback(monkeypatch, caplog
     tell_user.cache_clear()
     made(max_steps=1).fit(Model(), *shuffled())
     assert "auto-resume is attached to Trainer (Lightning" in caplog.text
+
+
+def test_one_rank_does_not_train_on_its_share_of_two_devices(monkeypatch, mesh):
+    environments = importlib.import_module(f"{LIGHTNING}.plugins.environments")
+
+    class Unchecked(environments.TorchElasticEnvironment):
+        def validate_settings(self, num_devices, num_nodes):
+            """Lightning 2.0 has no such check."""
+
+    os.environ.update(RANK="0", LOCAL_RANK="0", WORLD_SIZE="1")
+    monkeypatch.setenv(seamark._base.environment.AUTO_RESUME, "job")
+    importlib.import_module(FRAMEWORKS[lightning.Trainer.__module__]).attach()
+    with pytest.raises(RunRefused, match="add --nproc-per-node 2"):
+        made(devices=2, strategy="ddp", plugins=[Unchecked()]).fit(Model(), *shuffled())
 
 
 def test_a_trainer_of_the_other_package_continues():
