@@ -32,6 +32,7 @@ from seamarkd.cli.terminal import can_redraw
 from seamarkd.common.counts import counted
 from seamarkd.exit_codes import CONFIGURATION, FAILED, SUCCEEDED
 from seamarkd.remote.errors import CommandError
+from seamarkd.runtime.echo import echo
 from seamarkd.views.text import duration, printable, printable_json
 
 # The modules that read states are imported in the commands, because they need torch, and --help does not.
@@ -84,9 +85,9 @@ def list_steps(location: str, verifies: bool, as_json: bool) -> int:
             # JSON has no NaN.
             if isinstance(loss := row["loss"], float) and not math.isfinite(loss):
                 row["loss"] = str(loss)
-        click.echo(printable_json(json.dumps(rows, indent=2)))
+        click.echo(printable_json(json.dumps(rows, indent=2)))  # noqa: TID251
     elif not steps and not any(run.is_finished for run in runs.values()):
-        click.echo(printable(_nothing_in(location)))
+        echo(_nothing_in(location))
     for training, own in itertools.groupby([] if as_json else steps, lambda saved: saved.directory):
         table = Table("step", "size", "age", "kind", "state", "loss", box=None, padding=(0, 0, 0, 2))
         for saved in own:
@@ -104,12 +105,12 @@ def list_steps(location: str, verifies: bool, as_json: bool) -> int:
         files = f"{counted(len(run.files), 'stored file')} of {decimal(sum(each.size for each in run.files))}"
         if run.is_finished or run.outputs:
             state = "has finished" if run.is_finished else "has not finished"
-            click.echo(printable(f"{urls.relative(run.directory)} {state}" + f", and has {files}" * bool(run.outputs)))
+            echo(f"{urls.relative(run.directory)} {state}" + f", and has {files}" * bool(run.outputs))
         if parent := run.parent:
             start = f"has started from step {parent.step} of {urls.relative(parent.run)}"
-            click.echo(printable(f"{urls.relative(run.directory)} {start}"))
+            echo(f"{urls.relative(run.directory)} {start}")
     for problem in problems:
-        click.echo(printable(f"seamark: {problem}"), err=True)
+        echo(f"seamark: {problem}", err=True)
     return FAILED if problems else SUCCEEDED
 
 
@@ -141,7 +142,7 @@ def export(location: str, output: Path, step: int | None, name: str | None, shar
         )
     with _explained():
         saved = _chosen(_steps_in(location), location, step)
-        click.echo(printable(f"reading step {saved.step} of {urls.relative(saved.directory)}"), err=True)
+        echo(f"reading step {saved.step} of {urls.relative(saved.directory)}", err=True)
         names = exporting.models_in(contents := StepContents(saved))
         if not names:
             raise CheckpointError("this step has no model that Seamark knows: read its file with torch.load")
@@ -154,8 +155,8 @@ def export(location: str, output: Path, step: int | None, name: str | None, shar
         with _progress("exporting", size) as advance:
             exporting.export(model, plan, shard_bytes, advance)
     for warning in sorted({*model.warnings, *plan.warnings}):
-        click.echo(f"warning: {warning}", err=True)
-    click.echo(printable(f"{output}: {len(plan.names)} tensors of step {saved.step}, {decimal(size)}"))
+        echo(f"warning: {warning}", err=True)
+    echo(f"{output}: {len(plan.names)} tensors of step {saved.step}, {decimal(size)}")
     return SUCCEEDED
 
 
@@ -175,9 +176,9 @@ def download(location: str, output: Path) -> int:
         with _progress("downloading", sum(each.size for each in run.files)) as advance:
             count, problems = stored_runs.download(run, str(output), advance)
     for problem in problems:
-        click.echo(printable(f"seamark: {problem}"), err=True)
+        echo(f"seamark: {problem}", err=True)
     state = "" if run.is_finished else ", which has not finished"
-    click.echo(printable(f"{output}: {counted(count, 'file')} of {urls.relative(run.directory)}{state}"))
+    echo(f"{output}: {counted(count, 'file')} of {urls.relative(run.directory)}{state}")
     return FAILED if problems else SUCCEEDED
 
 
@@ -194,7 +195,7 @@ def delete(location: str, unfinished: bool) -> int:
         if not unfinished and not finished.is_finished(run):
             raise CheckpointError(f"the run in {urls.relative(run)} has not finished: add --unfinished to delete it")
         directory.delete(run)
-    click.echo(printable(f"deleted {urls.relative(run)}"))
+    echo(f"deleted {urls.relative(run)}")
     return SUCCEEDED
 
 
@@ -280,14 +281,14 @@ def _progress(title: str, size: int) -> Iterator[Callable[[int], None]]:
         done += more
         if is_terminal or time.monotonic() - shown_at > LINE_EVERY:
             shown_at, line = time.monotonic(), f"{title}: {decimal(done)} of {decimal(size)}"
-            click.echo(f"\r\x1b[K{line}" if is_terminal else line, err=True, nl=not is_terminal)
+            click.echo(f"\r\x1b[K{line}" if is_terminal else line, err=True, nl=not is_terminal)  # noqa: TID251
 
     advance(0)
     try:
         yield advance
     finally:
         if is_terminal:
-            click.echo("\r\x1b[K", err=True, nl=False)
+            click.echo("\r\x1b[K", err=True, nl=False)  # noqa: TID251
 
 
 @contextlib.contextmanager

@@ -29,6 +29,7 @@ from seamarkd.config.loading import load
 from seamarkd.config.settings import Settings
 from seamarkd.remote.client import ANSWER_TIMEOUT, REPEAT_INTERVAL, DaemonClient, ask_coordinator
 from seamarkd.remote.errors import RefusedError, UnreachableError
+from seamarkd.runtime.echo import echo
 from seamarkd.standalone_jobs import running_coordinator
 
 
@@ -53,7 +54,7 @@ def cancel(job: str, reason: str, no_save: bool, config: Path | None) -> int:
             status = coordinator.ask(request, JobStatus, ANSWER_TIMEOUT)
     else:
         status = ask_coordinator(config, request, JobStatus)
-    click.echo(f"job {job}: {status.state.lower()}")
+    echo(f"job {job}: {status.state.lower()}")
     return 0
 
 
@@ -97,7 +98,7 @@ def fail(job: str, member: str, group: str, config: Path | None) -> int:
             f"no answer from the lighthouse at {address} within {INJECT_TIMEOUT:g} s: seamark events shows whether the "
             "failure was reported"
         ) from None
-    click.echo(f"published the failure of {name}: {seamark_command('events', job)}")
+    echo(f"published the failure of {name}: {seamark_command('events', job)}")
     return 0
 
 
@@ -120,9 +121,9 @@ def drain(node: str, reason: str, config: Path | None) -> int:
       seamark undrain gpu-07
     """
     answer = ask_coordinator(config, lambda number: DrainNode(number, node, reason), Acknowledged)
-    click.echo(f"{node} is draining: seamark status shows how many of its slots are still used")
+    echo(f"{node} is draining: seamark status shows how many of its slots are still used")
     if answer.note:
-        click.echo(answer.note)
+        echo(answer.note)
     return 0
 
 
@@ -137,7 +138,7 @@ def undrain(node: str, config: Path | None) -> int:
       seamark undrain gpu-07
     """
     ask_coordinator(config, lambda number: DrainNode(number, node, "", undo=True), Acknowledged)
-    click.echo(f"{node} takes workers again")
+    echo(f"{node} takes workers again")
     return 0
 
 
@@ -163,7 +164,7 @@ def forget(nodes: tuple[str, ...], config: Path | None) -> int:
             # A lighthouse that does not run remembers no nodes.
             with suppress(UnreachableError):
                 _forget_in_lighthouse(settings, node)
-            click.echo(f"{node} is removed")
+            echo(f"{node} is removed")
     except RefusedError as error:
         raise click.UsageError(str(error)) from None
     return 0

@@ -61,5 +61,5 @@ class TwoHelpPages(click.Command):
 def _print_all(ctx: click.Context, _: click.Parameter, value: bool) -> None:
     if value and not ctx.resilient_parsing:
         ctx.meta[_SHOWS_ALL] = True
-        click.echo(ctx.get_help())
+        click.echo(ctx.get_help())  # noqa: TID251
         ctx.exit()

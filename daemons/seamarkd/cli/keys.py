@@ -23,6 +23,7 @@ from seamarkd.cli.options import UserPath, config_option
 from seamarkd.config.loading import load
 from seamarkd.config.settings import Settings
 from seamarkd.errors import StateError
+from seamarkd.runtime.echo import echo
 
 DEFAULT_DIRECTORY = "keys"
 """Name of the default key directory, inside the state directory."""
@@ -124,8 +125,8 @@ def init(settings: Settings, directory: Path) -> int:
     if settings.keys_directory != directory:
         # A string of JSON is also one of TOML.
         setting = f"[security] keys = {json.dumps(str(directory), ensure_ascii=False)}"
-        click.echo(f"next, set {setting} in seamark.toml, or SEAMARK_SECURITY_KEYS={shell_word(directory)}")
-    click.echo(READABLE)
+        echo(f"next, set {setting} in seamark.toml, or SEAMARK_SECURITY_KEYS={shell_word(directory)}")
+    echo(*READABLE.splitlines())
     return 0
 
 
@@ -149,7 +150,7 @@ def add(settings: Settings, directory: Path, names: tuple[str, ...], role: KeyRo
     for name in names:
         _make(directory, role, name)
     if role == "operator":
-        click.echo(READABLE)
+        echo(*READABLE.splitlines())
     return 0
 
 
@@ -206,7 +207,7 @@ def revoke_key(settings: Settings, directory: Path, name: str) -> int:
             "every host knows the daemons by this key. To change it, stop the cluster, create a new directory with "
             "seamark keys init, and give every host its new key"
         )
-    click.echo(f"{name} is revoked: {revoke(directory, name)}")
+    echo(f"{name} is revoked: {revoke(directory, name)}")
     return 0
 
 
@@ -230,4 +231,4 @@ def _make(directory: Path, role: KeyRole, name: str) -> None:
 
 
 def _report(directory: Path, created: bool, role: str, name: str) -> None:
-    click.echo(f"{'made' if created else 'kept'}  {role:<9} {directory / f'{name}{KEY}'}")
+    echo(f"{'made' if created else 'kept'}  {role:<9} {directory / f'{name}{KEY}'}")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import logging
 import sys
 from importlib import import_module
 
@@ -17,6 +18,7 @@ from seamarkd.config.settings import SettingsError
 from seamarkd.errors import StateError
 from seamarkd.exit_codes import CONFIGURATION, INTERRUPTED, UNREACHABLE, USAGE
 from seamarkd.remote.errors import CommandError
+from seamarkd.runtime.echo import WarningFormatter, echo
 from seamarkd.views.text import printable
 
 SUMMARY = """
@@ -126,6 +128,8 @@ def cli() -> None:
 def main() -> None:
     """Runs the command line, and exits with its exit code."""
     fork_below_init()
+    if logging.lastResort is not None:
+        logging.lastResort.setFormatter(WarningFormatter())
     _import_command(sys.argv[1:2])
     directory = take_directory()
     code = _run_command()
@@ -146,7 +150,7 @@ def _run_command() -> int:
     except click.Abort:
         return INTERRUPTED
     except (CommandError, ProtocolError, StateError, PermissionError, SettingsError) as error:
-        click.echo(f"seamark: {_printable_lines(str(error))}", err=True)
+        echo(*f"seamark: {error}".split("\n"), err=True)
         if isinstance(error, CommandError):
             return error.code
         return UNREACHABLE if isinstance(error, ProtocolError) else CONFIGURATION

@@ -5,7 +5,6 @@ from __future__ import annotations
 import time
 from typing import Any, Self
 
-import click
 import zmq
 
 from seamark._protocol.codec import ProtocolError, decode
@@ -17,6 +16,7 @@ from seamarkd.config.settings import Settings
 from seamarkd.remote.addresses import on_this_host
 from seamarkd.remote.client import STATUS_TIMEOUT, DaemonClient
 from seamarkd.remote.errors import RefusedError, UnreachableError
+from seamarkd.runtime.echo import echo
 
 
 class EventFeed:
@@ -87,5 +87,5 @@ class EventFeed:
         try:
             return decode([frame.bytes for frame in frames], release_of(topic))
         except ProtocolError as error:
-            click.echo(f"seamark: {error}", err=True)
+            echo(f"seamark: {error}", err=True)
             return None

@@ -33,6 +33,7 @@ from seamarkd.exit_codes import CONFIGURATION, FAILED, SUCCEEDED, TERMINATED, US
 from seamarkd.metrics.page import MetricsPage
 from seamarkd.metrics.reading import Finish
 from seamarkd.runtime import channel, logs
+from seamarkd.runtime.echo import echo
 from seamarkd.runtime.leadership import Leadership
 from seamarkd.runtime.own_names import wait_for_names
 
@@ -148,7 +149,7 @@ def main(command: click.Command) -> NoReturn:
         error.show()
         sys.exit(error.exit_code)
     except SettingsError as error:
-        click.echo(f"{error}", err=True)
+        echo(*str(error).split("\n"), err=True)
         sys.exit(CONFIGURATION)
     sys.exit(SUCCEEDED)
 

@@ -16,6 +16,7 @@ from seamarkd.config.settings import Settings, SettingsError
 from seamarkd.config.web_address import page_at, web_endpoint
 from seamarkd.errors import StateError
 from seamarkd.runtime import daemon
+from seamarkd.runtime.echo import echo
 from seamarkd.web.token import read_token
 
 log = logging.getLogger(__name__)
@@ -61,7 +62,7 @@ def command(
         # After another exit code, supervisord would start the page again and again.
         raise SettingsError([str(error)]) from None
     if link:
-        click.echo(f"{page_at(chosen.web.address, chosen.agent.host)}/login#{token}")
+        echo(f"{page_at(chosen.web.address, chosen.agent.host)}/login#{token}")
         return
     try:
         from seamarkd.web.application import application

@@ -72,9 +72,10 @@ def test_a_value_that_begins_like_a_formula_stays_text() -> None:
         ("'=cmd()", "", "0"),
     ]
     assert [row["job"] for row in csv.DictReader(io.StringIO(as_csv(ACCOUNTS, "job")))] == [LONG, "'=cmd()"]
-    for text in ("=1", "+1", "-1", "@SUM(1)", "\t=1", "\r=1", " =1"):
+    for text in ("=1", "+1", "-1", "@SUM(1)", " =1"):
         assert as_csv_text(text) == f"'{text}"
     assert as_csv_text("a=1") == "a=1"
+    assert as_csv_text("\t=é\x1b[2J\r\n\x9b") == r"\t=é\x1b[2J\r\n\x9b"
 
 
 def test_json_has_all_records() -> None:

@@ -21,6 +21,7 @@ from seamark._base.aborts import BucketAbort, OtherExperiment, RunRefused, Stopp
 from seamark._base.environment import WorkerEnvironment
 from seamark._base.exceptions import MissingEnvironmentError, RestartAbort
 from seamark._base.passwords import without_passwords
+from seamark._base.printable import printable
 from seamark._base.shortening import NOTE_IN_LOG, WHOLE_LIST, shortened
 from seamark._objects import outages
 
@@ -94,19 +95,19 @@ def tell_if_alone(text: str, logger: logging.Logger = log) -> None:
         if not WorkerEnvironment.for_reports().alone:
             log_only(text)
             return
-    logger.warning("%s", text)
+    logger.warning("%s", printable(text))
 
 
 def _write_to_rank_log(line: str) -> None:
     # ``seamark run`` does not print the lines with this prefix.
     with contextlib.suppress(OSError, ValueError):
-        print(f"{NOTE_IN_LOG}{line}\n", end="", file=sys.stderr, flush=True)
+        print(f"{NOTE_IN_LOG}{printable(line)}\n", end="", file=sys.stderr, flush=True)
 
 
 def print_line(text: str) -> None:
     """Prints an informational line to this rank's stderr."""
     with contextlib.suppress(OSError, ValueError):
-        print(f"seamark: {text}", file=sys.stderr, flush=True)
+        print(f"seamark: {printable(text)}", file=sys.stderr, flush=True)
 
 
 def abort_job(abort: RestartAbort) -> None:
@@ -233,8 +234,7 @@ def report_verdict(verdict: ResumeVerdict) -> None:
     if verdict.rung:
         line = text
     if send_report(replace(verdict, text=text)):
-        with contextlib.suppress(OSError, ValueError):
-            print(f"{NOTE_IN_LOG}{line}\n", end="", file=sys.stderr, flush=True)
+        _write_to_rank_log(line)
     elif verdict.is_warning:
         _warn(line)
     else:
@@ -264,7 +264,7 @@ def _sendable_options(options: tuple[str, ...]) -> tuple[str, ...]:
 
 def _warn(text: str) -> None:
     """Logs a warning, and prints it to stderr if logging does not. Without daemons, stderr is the job's terminal."""
-    log.warning("%s", text)
+    log.warning("%s", printable(text))
     handlers: list[object] = [*_handlers()] or [logging.lastResort]
     streams = [handler for handler in handlers if isinstance(handler, logging.StreamHandler)]
     levels = [handler.level for handler in streams if handler.stream is sys.stderr]

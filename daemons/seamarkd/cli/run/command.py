@@ -68,6 +68,7 @@ from seamarkd.config.shared_secret import find_secret
 from seamarkd.exit_codes import CONFIGURATION
 from seamarkd.remote.client import DaemonClient, first_request
 from seamarkd.remote.errors import CommandError
+from seamarkd.runtime.echo import echo
 from seamarkd.views.text import user_name
 
 if TYPE_CHECKING:
@@ -198,7 +199,7 @@ def run(
         raise click.UsageError(f"--detach needs a standing cluster, which runs the job without this command: {cure}")
     if settings is not None and nnodes == (1, 1) and _never_had_suite(settings):
         # So that a command line of torchrun works without any setup.
-        click.echo("you have no cluster here (seamark up): this job runs alone, as with --standalone", err=True)
+        echo("you have no cluster here (seamark up): this job runs alone, as with --standalone", err=True)
         standalone, settings = True, None
     # Without a name, the same command continues its last run.
     continues = resume if resume is not None else independent
@@ -244,7 +245,7 @@ def run(
     variables |= compile_cache_variables(variables, checkpoint_dir, keep_compile_cache)
     variables |= keep_variables(variables, keep_finished)
     if skip_if_finished and (place := finished_run(argv, variables, checkpoint_dir)):
-        click.echo(f"seamark: this command has finished its run, which is in {place}: nothing is started", err=True)
+        echo(f"seamark: this command has finished its run, which is in {place}: nothing is started", err=True)
         return 0
     if leave_slow_hosts:
         variables[LEAVE_SLOW_HOSTS] = str(leave_slow_hosts)
@@ -285,13 +286,13 @@ def run(
     continue_options = " ".join(option for option in (name_option, resume_option) if option)
     ignored = [option for option in given.ignored if not (cluster and option in RendezvousOptions.__struct_fields__)]
     for note in notes(ignored, common_job=bool(common)):
-        click.echo(note, err=True)
+        echo(note, err=True)
     if last_run and resume is None and not continues:
-        click.echo(f"{last_run}, the last run of this command, left shards: --resume continues with them", err=True)
+        echo(f"{last_run}, the last run of this command, left shards: --resume continues with them", err=True)
     if separate and (given.no_python or is_command):
-        click.echo(ONE_STREAM.format("a command" if is_command else "--no-python"), err=True)
+        echo(ONE_STREAM.format("a command" if is_command else "--no-python"), err=True)
     if common and not (quiet or detach):
-        click.echo(ONLY_THIS_HOST.format(seamark_command("logs -f", job)), err=True)
+        echo(ONLY_THIS_HOST.format(seamark_command("logs -f", job)), err=True)
 
     def output_of(own: JobSpec, spools: LogSpools | None) -> RankOutput | None:
         if quiet:
@@ -345,7 +346,7 @@ def run(
     # from the background (stty tostop): the daemons would stop, too.
     for signum in (signal.SIGHUP, signal.SIGTTOU):
         signal.signal(signum, signal.SIG_IGN)
-    agent = host_watch_settings(config, os.environ, lambda problem: click.echo(f"ignored: {problem}", err=True))
+    agent = host_watch_settings(config, os.environ, lambda problem: echo(f"ignored: {problem}", err=True))
     host = None
     if cluster is not None:
         if not isinstance(found := cluster.meet(), JobHost):
@@ -353,7 +354,7 @@ def run(
         host = found
         has_directory = checkpoint_dir or variables.get(CHECKPOINT_DIR)
         if AUTO_RESUME in variables and not has_directory and not host.rendezvous.under_srun:
-            click.echo(NO_CHECKPOINT_DIR, err=True)
+            echo(NO_CHECKPOINT_DIR, err=True)
     earlier_states.start()
     with (
         spooling() as spools,

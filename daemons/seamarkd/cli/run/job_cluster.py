@@ -24,7 +24,6 @@ import zlib
 from collections.abc import Callable
 from pathlib import Path
 
-import click
 from msgspec.structs import replace
 
 from seamark._protocol import interfaces
@@ -45,6 +44,7 @@ from seamarkd.remote.errors import CommandError, UnreachableError
 from seamarkd.remote.key_handshake import key_refusal
 from seamarkd.remote.zmtp_greeting import security_mechanism
 from seamarkd.runtime import key_authentication
+from seamarkd.runtime.echo import echo
 from seamarkd.standalone import JobHost
 
 SHORTEST_PAUSE, LONGEST_PAUSE, QUIET_FOR = 0.1, 1.0, 3.0
@@ -85,7 +85,7 @@ class JobCluster:
                     "same port and --rdzv-id, or allow more time with --rdzv-conf join_timeout=SECONDS"
                 )
             if waited > QUIET_FOR and found != said:
-                click.echo(f"seamark: waiting up to {limit:g} s for the master: {(said := found)}", err=True)
+                echo(f"seamark: waiting up to {limit:g} s for the master: {(said := found)}", err=True)
             time.sleep(min(LONGEST_PAUSE, SHORTEST_PAUSE + waited / 100))
         return self._as_master()
 
@@ -182,7 +182,7 @@ class JobCluster:
         self._note_sigterm()
         quiet_until = time.monotonic() + QUIET_FOR
         if not self._former.wait_for_save(lambda: time.monotonic() > quiet_until):
-            click.echo(f"seamark: {why}. This host first saves its snapshots", err=True)
+            echo(f"seamark: {why}. This host first saves its snapshots", err=True)
             self._former.wait_for_save(lambda: self._is_terminated)
         self._former.close()
         self._former = None

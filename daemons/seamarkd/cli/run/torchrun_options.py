@@ -206,7 +206,7 @@ def _print_completion(ctx: click.Context, param: click.Parameter, value: str | N
         return
     completion = get_completion_class(value)
     assert completion is not None
-    click.echo(completion(ctx.find_root().command, {}, "seamark", "_SEAMARK_COMPLETE").source())
+    click.echo(completion(ctx.find_root().command, {}, "seamark", "_SEAMARK_COMPLETE").source())  # noqa: TID251
     ctx.exit()
 
 

@@ -34,6 +34,7 @@ from seamarkd.common.stored_variables import OF_OPTIONS
 from seamarkd.config.loading import VARIABLES
 from seamarkd.config.slots import Gpus, find_gpus, visible_devices
 from seamarkd.remote.client import ask_coordinator
+from seamarkd.runtime.echo import echo
 
 Counted = Literal["gpu", "cpu", "auto", "xpu"]
 MAX_WORKERS = 1_000
@@ -155,7 +156,7 @@ def worker_environment(
     env.pop("SEAMARK_COORDINATOR_DATABASE", None)
     env |= assigned_variables(assignments)
     for warning in unknown_variables(env, VARIABLES):
-        click.echo(f"warning: {warning}", err=True)
+        echo(f"warning: {warning}", err=True)
     try:
         check_settings(env)
     except ValueError as problem:

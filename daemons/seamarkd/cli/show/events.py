@@ -40,9 +40,9 @@ from seamarkd.remote.client import STATUS_TIMEOUT, DaemonClient
 from seamarkd.remote.errors import RefusedError, UnreachableError
 from seamarkd.remote.event_feed import EventFeed
 from seamarkd.remote.event_reader import EventReader
+from seamarkd.runtime.echo import echo
 from seamarkd.views.events import describe_event, published_at
 from seamarkd.views.failures import dates_of
-from seamarkd.views.text import printable
 
 NO_TIME = "---------- --:--:--.---"
 
@@ -215,14 +215,12 @@ class Printer:
         if self.as_json:
             kind = type(event).__name__.removesuffix("Event").lower()
             when = time_of_day.isoformat() if time_of_day else None
-            click.echo(json.dumps({"time": when, "event": kind, **with_all_fields(event)}))
+            click.echo(json.dumps({"time": when, "event": kind, **with_all_fields(event)}))  # noqa: TID251
             return
         clock = time_of_day.strftime("%Y-%m-%d %H:%M:%S.%f")[:-3] if time_of_day else NO_TIME
         number = f"#{event.sequence}" if event.sequence else "-"
-        click.echo(
-            f"{clock}  {printable(event.job)}  {number}  {printable(event.group)}  {printable(describe_event(event))}"
-        )
+        echo(f"{clock}  {event.job}  {number}  {event.group}  {describe_event(event)}")
 
     def _print_sentences(self, sentences: list[str]) -> None:
         for text in sentences:
-            click.echo(f"{'' if self.as_json else ' ' * (len(NO_TIME) + 2)}{printable(text)}", err=self.as_json)
+            echo(f"{'' if self.as_json else ' ' * (len(NO_TIME) + 2)}{text}", err=self.as_json)

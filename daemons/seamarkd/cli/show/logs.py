@@ -33,7 +33,8 @@ from seamarkd.config.settings import Settings, SettingsError
 from seamarkd.remote.addresses import accepts_connections
 from seamarkd.remote.client import DaemonClient
 from seamarkd.remote.errors import RefusedError, UnreachableError
-from seamarkd.views.text import printable, printable_log_line
+from seamarkd.runtime.echo import echo
+from seamarkd.views.text import printable_log_line
 
 POLL = 0.1
 LONGEST_LINE = 1 << 20
@@ -101,7 +102,7 @@ def logs(
         if failed:
             selection.failed = failed_ranks(job, config)
             if not any(map(selection.includes, files)) and not follow:
-                click.echo(f"seamark: no rank of job {job} with logs has failed", err=True)
+                echo(f"seamark: no rank of job {job} with logs has failed", err=True)
         printer.begin(list(filter(selection.includes, files)), lines, follow=follow)
         ask_at = time.monotonic() + FAILED_INTERVAL
         while follow:
@@ -123,7 +124,7 @@ def _connector(settings: Settings) -> Callable[[], DaemonClient] | None:
     try:
         return partial(DaemonClient, address, settings.key_for_questions()) if accepts_connections(address) else None
     except SettingsError as error:
-        click.echo(f"seamark: showing only the logs on this host: {error}", err=True)
+        echo(f"seamark: showing only the logs on this host: {error}", err=True)
         return None
 
 
@@ -161,7 +162,7 @@ class _Printer:
     def __init__(self, found: RankLogs) -> None:
         self._found = found
         self._lines = cache(LogLines)
-        self._warn = cache(lambda text: click.echo(f"seamark: {printable(text)}", err=True))
+        self._warn = cache(lambda text: echo(f"seamark: {text}", err=True))
 
     def begin(self, files: list[Log], lines: int | None, *, follow: bool) -> None:
         """Prints the present content rank by rank, or only the last ``lines`` of each rank's newest file."""
@@ -262,6 +263,6 @@ def show(rank: int, lines: Iterator[bytes]) -> None:
     for line in lines:
         if terminal:
             for part in printable_log_line(line.decode(errors="replace")):
-                click.echo(prefix + part)
+                click.echo(prefix + part)  # noqa: TID251
         else:
-            click.echo(prefix.encode() + line)
+            click.echo(prefix.encode() + line)  # noqa: TID251

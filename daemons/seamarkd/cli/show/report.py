@@ -26,9 +26,10 @@ from seamarkd.errors import StateError
 from seamarkd.remote.addresses import accepts_connections
 from seamarkd.remote.client import ANSWER_TIMEOUT, DaemonClient
 from seamarkd.remote.errors import CommandError, RefusedError
+from seamarkd.runtime.echo import echo
 from seamarkd.standalone_jobs import running_coordinator
 from seamarkd.views.accounts import Accounts, By, beginning
-from seamarkd.views.text import date_and_time, printable, printable_json
+from seamarkd.views.text import date_and_time, printable_json
 
 
 class SinceParam(click.ParamType[datetime]):
@@ -82,11 +83,11 @@ def report(
         accounts, job_history.of_directory(checkpoint_dir) if checkpoint_dir else _same_runs(accounts)
     )
     if json_output:
-        click.echo(printable_json(as_json(accounts, by)))
+        click.echo(printable_json(as_json(accounts, by)))  # noqa: TID251
     elif csv_output:
-        click.echo(as_csv(accounts, by), nl=False)
+        click.echo(as_csv(accounts, by), nl=False)  # noqa: TID251
     elif not accounts.times and not accounts.faults:
-        click.echo(
+        echo(
             f"no job has run since {date_and_time(accounts.since)}: seamark run starts one, and --since 4w looks "
             "further back"
         )
@@ -130,7 +131,7 @@ def from_this_host(state: Path, since: float) -> Accounts:
                 found.add(stored_accounts(file, since))
         except (StateError, CommandError, RefusedError, OSError) as error:
             why = str(error).removeprefix(f"{file}: ")
-            click.echo(f"seamark: the report omits {printable(f'{file}: {why}')}", err=True)
+            echo(f"seamark: the report omits {file}: {why}", err=True)
     return found
 
 

@@ -178,5 +178,6 @@ def as_csv(accounts: Accounts, by: By | None) -> str:
 
 
 def as_csv_text(value: str) -> str:
-    """Escapes a CSV cell so that spreadsheets do not interpret it as a formula."""
-    return f"'{value}" if value.lstrip(" ")[:1] in tuple("=+-@\t\r\n") else value
+    """Escapes a CSV cell so that neither a terminal nor a spreadsheet interprets it."""
+    text = printable(value)
+    return f"'{text}" if text.lstrip(" ")[:1] in tuple("=+-@") else text

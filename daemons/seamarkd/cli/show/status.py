@@ -74,7 +74,7 @@ def status(job: str | None, as_json: bool, watch: bool, verbose: bool, config: P
         _watch(settings, job, verbose=verbose, as_json=as_json)
     coordinator, lighthouse, report = look(settings, job)
     if as_json:
-        click.echo(json.dumps(as_data(coordinator, lighthouse, report), indent=2))
+        click.echo(json.dumps(as_data(coordinator, lighthouse, report), indent=2))  # noqa: TID251
     else:
         # Importing rich takes a seventh of the time of this command, and --json does not need it.
         from rich.console import Console
@@ -85,7 +85,7 @@ def status(job: str | None, as_json: bool, watch: bool, verbose: bool, config: P
         if console.is_terminal or "COLUMNS" in os.environ:
             console.print(draw(report, verbose=verbose))
         else:
-            click.echo(unfolded(console, draw(report, verbose=verbose)))
+            click.echo(unfolded(console, draw(report, verbose=verbose)))  # noqa: TID251
     return report.code
 
 
@@ -189,7 +189,7 @@ def _watch(settings: Settings, job: str | None, *, verbose: bool, as_json: bool)
         counts = {name: len(data[name]) for name in ("problems", "warnings", "notes", "remarks")}
         if (compared := without_clocks({**data, **counts})) != printed:
             printed = compared
-            click.echo(json.dumps(data))
+            click.echo(json.dumps(data))  # noqa: TID251
         time.sleep(max(0.0, next_at - time.monotonic()))
 
 

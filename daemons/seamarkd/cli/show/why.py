@@ -22,6 +22,7 @@ from seamarkd.common.json_records import with_all_fields
 from seamarkd.common.timeline import pause, repeated_steps, restored_step, state_sources
 from seamarkd.config.directories import standalone_directory
 from seamarkd.remote.errors import RefusedError
+from seamarkd.runtime.echo import echo
 from seamarkd.views.checks import first_difference
 from seamarkd.views.text import printable_json
 
@@ -109,7 +110,7 @@ def why(
     earlier = job_history.before(target.job, job_history.of_this_host()) if is_whole else []
     if trace is not None:
         write_trace(trace, target.job, history.incidents)
-        click.echo(f"{trace}: open it at https://ui.perfetto.dev", err=True)
+        echo(f"{trace}: open it at https://ui.perfetto.dev", err=True)
     if as_json:
         records: dict[str, object] = {
             "incidents": history.incidents,
@@ -149,7 +150,7 @@ def _show_jobs(jobs: list[PastJob], *, as_json: bool) -> int:
 
 
 def _print_json(records: dict[str, object]) -> None:
-    click.echo(printable_json(msgspec.json.format(msgspec.json.encode(with_all_fields(records))).decode()))
+    click.echo(printable_json(msgspec.json.format(msgspec.json.encode(with_all_fields(records))).decode()))  # noqa: TID251
 
 
 def _outcome(incident: Incident, history: History) -> dict[str, object]:

@@ -39,6 +39,7 @@ from seamarkd.config.settings import Settings, SettingsError
 from seamarkd.exit_codes import CONFIGURATION, UNREACHABLE
 from seamarkd.remote.client import ANSWER_TIMEOUT, DaemonClient
 from seamarkd.remote.errors import CommandError, RefusedError, UnreachableError
+from seamarkd.runtime.echo import echo
 
 
 @click.command()
@@ -89,7 +90,7 @@ def down(keep_jobs: bool, no_save: bool, forgets: bool, config: Path | None) -> 
         if jobs:
             result = result or "no daemon is running"
             result += f"; stopped jobs without a daemon, which the next seamark up continues: {', '.join(sorted(jobs))}"
-        click.echo(result or "nothing is running")
+        echo(result or "nothing is running")
     if forgets:
         forget(stop=True)
     return 0
@@ -115,7 +116,7 @@ def _end_jobs(settings: Settings, coordinator: Program, *, no_save: bool) -> Non
         _stop_all(_settings_of(coordinator) or settings, no_save=no_save)
     except (UnreachableError, RefusedError, SettingsError) as error:
         if coordinator.state != "RUNNING":
-            click.echo(f"{error}: its jobs are not stopped")
+            echo(f"{error}: its jobs are not stopped")
             return
         raise CommandError(
             f"{error}\nThe daemons were not stopped, because jobs may be running that can't be ended. "
@@ -151,7 +152,7 @@ def _stop_all(settings: Settings, *, no_save: bool) -> None:
 
         jobs = running()
         for job in jobs:
-            click.echo(f"stopping job {job}")
+            echo(f"stopping job {job}")
             request = partial(StopJob, job=job, reason=f"seamark down ({sender()})", no_save=no_save)
             coordinator.ask(request, JobStatus, ANSWER_TIMEOUT)
         deadline = time.monotonic() + DOWN_TIMEOUT

@@ -11,8 +11,6 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 
-import click
-
 from seamark._protocol.setting_sources import host_file
 from seamarkd.cli.suite.systemd import BootService
 from seamarkd.cli.suite.written_files import FOREIGN, is_unchanged, remove, write
@@ -21,6 +19,7 @@ from seamarkd.config.loading import file_values
 from seamarkd.config.settings import KEYS
 from seamarkd.exit_codes import CONFIGURATION
 from seamarkd.remote.errors import CommandError
+from seamarkd.runtime.echo import echo
 
 
 @contextmanager
@@ -44,7 +43,7 @@ def installed(values: Mapping[str, object] | None, boot: bool | None) -> Iterato
     was_installed = service.installed
     try:
         if values is not None:
-            click.echo(save(settings, values))
+            echo(*save(settings, values).split("\n"))
         notes = []
         if boot is not None:
             notes = (
@@ -53,16 +52,16 @@ def installed(values: Mapping[str, object] | None, boot: bool | None) -> Iterato
                 else _remove(service, settings, stop=False)
             )
         for note in notes:
-            click.echo(note)
+            echo(note)
         yield service if boot else None
     except BaseException:
         if before is not None:
             settings.write_bytes(before)
         elif remove(settings):
-            click.echo(f"removed: {settings}")
+            echo(f"removed: {settings}")
         if not was_installed:
             for note in service.remove(stop=False):
-                click.echo(note)
+                echo(note)
         raise
 
 
@@ -76,11 +75,11 @@ def forget(*, stop: bool) -> None:
     if settings is None:
         return
     if remove(settings):
-        click.echo(f"removed: {settings}")
+        echo(f"removed: {settings}")
     elif settings.exists():
-        click.echo(f"{settings} {FOREIGN}")
+        echo(f"{settings} {FOREIGN}")
     for note in _remove(BootService(Path(os.environ["HOME"])), settings, stop=stop):
-        click.echo(note)
+        echo(note)
 
 
 def save(path: Path, values: Mapping[str, object]) -> str:

@@ -15,6 +15,7 @@ from seamarkd.cli.suite.supervisor import NotRunningError, Supervisor, runs, sup
 from seamarkd.config.default_suite import lasting_name
 from seamarkd.remote.addresses import accepts_connections
 from seamarkd.remote.errors import CommandError
+from seamarkd.runtime.echo import echo
 
 HEAD_TIMEOUT = 8.0
 """Seconds to wait until the former head has ended. If it saw this node go, it would restart the node's jobs."""
@@ -58,7 +59,7 @@ def leave(head: str | None, config: Path | None) -> int:
             names = [lasting_name(address, running.run_directory) for address in (former, head)]
             for instance in range(sum(program.group == "agent" for program in programs)):
                 keep_for(running.state_directory, running.node_of(instance), *names)
-        click.echo(f"left the head at {former}; the workers keep running")
+        echo(f"left the head at {former}; the workers keep running")
     return 0
 
 

@@ -19,6 +19,7 @@ from seamarkd.coordinator.storage.head_restore import restore as restore_copy
 from seamarkd.exit_codes import CONFIGURATION
 from seamarkd.remote.addresses import accepts_connections
 from seamarkd.remote.errors import CommandError
+from seamarkd.runtime.echo import echo
 from seamarkd.runtime.postgres import psycopg_or_advice
 
 
@@ -52,11 +53,11 @@ def restore(file: Path, config: Path | None) -> int:
         except OSError as error:
             why = f"{error.filename or file}: {error.strerror}" if error.strerror else str(error)
             raise CommandError(why, CONFIGURATION) from None
-    click.echo(f"jobs in the copy: {found.jobs}; not ended: {listed(found.living) or 'none'}")
+    echo(f"jobs in the copy: {found.jobs}; not ended: {listed(found.living) or 'none'}")
     for problem in found.old_shards:
-        click.echo(f"seamark: {problem}. Shards completed after the copy will be processed again", err=True)
+        echo(f"seamark: {problem}. Shards completed after the copy will be processed again", err=True)
     if why := leave_note(file):
-        click.echo(f"seamark: {why}. The old head may start its jobs a second time: keep it off", err=True)
+        echo(f"seamark: {why}. The old head may start its jobs a second time: keep it off", err=True)
     address = settings.coordinator.address
     has_one_head = address.startswith("tcp://") and len(each_address(address)) == 1
     # A host that was a node of the suite has been told to start only an agent.
@@ -71,11 +72,12 @@ def restore(file: Path, config: Path | None) -> int:
         "seamark up" if starts_head else f"seamark up --roles {','.join(USUAL_ROLES)} --save",
         "seamark status    (after a minute it shows what became of each job)",
     ]
-    click.echo("\n".join(["next steps:", *(f"  {number}. {step}" for number, step in enumerate(steps, 1))]))
+    echo("next steps:", *(f"  {number}. {step}" for number, step in enumerate(steps, 1)))
     if has_one_head:
-        click.echo(
+        echo(
             f"If scripts/cluster-up.sh started the cluster, it does steps 1 to {len(steps) - 1}: write this host into "
-            "the first\nline of HOSTFILE, remove the lost head there, and run the script again."
+            "the first",
+            "line of HOSTFILE, remove the lost head there, and run the script again.",
         )
     return 0
 

@@ -11,7 +11,6 @@ import xmlrpc.client
 from pathlib import Path
 from typing import Any, Self
 
-import click
 import msgspec
 import psutil
 from supervisor.xmlrpc import SupervisorTransport  # type: ignore[import-untyped]
@@ -19,6 +18,7 @@ from supervisor.xmlrpc import SupervisorTransport  # type: ignore[import-untyped
 from seamark._protocol.own_cluster import supervisord_of
 from seamarkd.config.settings import Settings
 from seamarkd.remote.errors import CommandError
+from seamarkd.runtime.echo import echo
 
 SOCKET = "supervisor.sock"
 """Name of supervisord's socket in the run directory. Must match conf/supervisord.conf."""
@@ -123,7 +123,7 @@ class Supervisor:
         try:
             self.shut_down()
         except SupervisorRefusedError:
-            click.echo("supervisord is stopping already")
+            echo("supervisord is stopping already")
         deadline = time.monotonic() + timeout
         while runs(process):
             if time.monotonic() > deadline:

@@ -27,7 +27,7 @@ from seamarkd.cli.verify.scratch import Scratch
 from seamarkd.common.counts import counted
 from seamarkd.exit_codes import CONFIGURATION, FAILED, SUCCEEDED, TERMINATED
 from seamarkd.remote.errors import CommandError
-from seamarkd.views.text import printable
+from seamarkd.runtime.echo import echo
 
 REPLACED = (
     "script", "arguments", "checkpoint_dir", "resume_step", "copies", "copy_outputs", "included_outputs",
@@ -238,4 +238,4 @@ def _names(paths: set[Path]) -> str:
 
 def _print(*lines: str) -> None:
     for line in lines:
-        click.echo(printable(line))
+        echo(line)

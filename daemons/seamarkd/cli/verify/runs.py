@@ -175,12 +175,12 @@ class Runs:
                     return False
                 line = f"{title}: {counted(step, 'step') if step else 'starting'}, {now - began:.0f} s"
                 if line != shown and (is_terminal or now - shown_at >= PRINT_INTERVAL):
-                    click.echo(f"\r\x1b[K{line}" if is_terminal else line, err=True, nl=not is_terminal)
+                    click.echo(f"\r\x1b[K{line}" if is_terminal else line, err=True, nl=not is_terminal)  # noqa: TID251
                     shown, shown_at = line, now
                 with suppress(subprocess.TimeoutExpired):
                     job.wait(POLL)
         finally:
-            click.echo("\r\x1b[K" if is_terminal else "", err=True, nl=False)
+            click.echo("\r\x1b[K" if is_terminal else "", err=True, nl=False)  # noqa: TID251
         return True
 
     def _check_files(self, stop: Stop | None) -> None:
