@@ -23,6 +23,7 @@ The head can't use torchrun's port, which a launcher inside the job may need, or
 give to their other jobs.
 """
 STATIC_PORT, C10D_PORT = 29_500, 29_400
+HIGHEST_PORT = 65_535
 JOIN_TIMEOUT, LAST_CALL_TIMEOUT, SLURM_REJOIN_TIMEOUT = 900.0, 30.0, 60.0
 OF_EVERY_POD = "KUBERNETES_SERVICE_HOST"
 """A variable that the kubelet gives to every container."""
@@ -136,6 +137,23 @@ def find_rendezvous(
         # Slurm's nodes may be pods too, but then Slurm decides what is replaced.
         in_pod=bool(environ.get(OF_EVERY_POD)) and not under_srun,
     )
+
+
+def port_of_ranks(given: RendezvousOptions, master_port: int | None, max_nodes: int) -> int:
+    """Returns the MASTER_PORT that torchrun gives the ranks, or 0 where any free port will do."""
+    if (given.rdzv_backend or "static") != "static":
+        # There the option can only name the rendezvous.
+        return (master_port or 0) if max_nodes == 1 else 0
+    endpoint = ENDPOINT.fullmatch((given.rdzv_endpoint or "").strip())
+    if endpoint and endpoint["port"]:
+        port = int(endpoint["port"])
+        if port > HIGHEST_PORT:
+            raise _wrong(f"--rdzv-endpoint {given.rdzv_endpoint}", f"write a port up to {HIGHEST_PORT}")
+        return port
+    if master_port is not None:
+        return master_port
+    has_master = bool(given.master_addr) or given.node_rank is not None
+    return STATIC_PORT if has_master and max_nodes > 1 else 0
 
 
 def _first_port(port: int, run_id: str, environ: Mapping[str, str]) -> int:

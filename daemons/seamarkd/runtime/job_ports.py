@@ -19,8 +19,12 @@ TRIES = 64
 
 
 def candidates(host: str, fixed: int) -> Iterator[int]:
-    """Values of MASTER_PORT to try, in order; only ``fixed`` if the user asked for it."""
-    for port in [fixed] if fixed else random.sample(master_ports(_lowest_ephemeral()), TRIES):
+    """Values of MASTER_PORT to try, in order, beginning with ``fixed`` unless that is 0.
+
+    Others follow, because torchrun needs only the one port, and users give their jobs neighbouring ones.
+    """
+    others = random.sample(master_ports(_lowest_ephemeral()), TRIES)
+    for port in [fixed, *others] if fixed else others:
         if _is_free(host, port) and _is_free(host, port + STORE_OFFSET):
             yield port
 
@@ -44,6 +48,6 @@ def _is_free(host: str, port: int) -> bool:
         try:
             probe.bind((host, port))
             probe.listen(1)
-        except OSError:
+        except (OSError, OverflowError):
             return False
     return True

@@ -105,6 +105,13 @@ class Slot(Part, frozen=True):
     """The ``placement`` of the roster that put the member on this node."""
 
 
+class RolePlace(Part, frozen=True):
+    """The place of a node's ranks among those with the same ROLE_NAME: the first ROLE_RANK, and ROLE_WORLD_SIZE."""
+
+    first_rank: Count
+    size: Count
+
+
 class Roster(Message, frozen=True):
     """The coordinator tells the lighthouse and the agents which members a job has, and where they run.
 
@@ -151,6 +158,8 @@ class Roster(Message, frozen=True):
     """If ``slots`` and ``gpus`` are only those of one node: the number of all slots."""
     node_count: Count = 0
     """With ``world_size``: the number of all nodes that have slots."""
+    roles: dict[Name, RolePlace] = {}
+    """By node, if the hosts' commands have different roles."""
 
     @property
     def is_whole(self) -> bool:

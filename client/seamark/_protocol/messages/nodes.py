@@ -30,7 +30,8 @@ class NodeHello(Message, frozen=True):
     The lighthouse connects to ``address`` to see whether a silent node's host lives. ``draining`` says why the node
     takes no workers and its workers leave; it is empty for a node in service. ``unhealthy`` says why the node takes no
     new jobs, although its workers keep running. ``told_jobs``: the agent has just sent the rosters of all its jobs.
-    ``gpus``: None if the agent knows of no GPU.
+    ``gpus``: None if the agent knows of no GPU. ``role``: the ROLE_NAME of its ranks, if the host has a command of its
+    own.
     """
 
     type_id = 1
@@ -45,6 +46,7 @@ class NodeHello(Message, frozen=True):
     unhealthy: Remark = ""
     told_jobs: bool = False
     gpus: NodeGpus | None = None
+    role: Remark = ""
 
 
 class Beat(Message, frozen=True):

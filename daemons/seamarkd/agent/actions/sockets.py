@@ -159,7 +159,8 @@ class AgentSockets:
             raise NotThisHostError(f"{host} is not an address of this host ({error.strerror or error})") from None
         name, port = self._probe_server.sockets[0].getsockname()[:2]
         probe = f"tcp://[{name}]:{port}" if ":" in name else f"tcp://{name}:{port}"
-        self._hello = NodeHello(self._core.node.name, self._incarnation, probe, slots, SOFTWARE, gpus=gpus)
+        role = self.local_command.env.get("ROLE_NAME", "") if self.local_command else ""
+        self._hello = NodeHello(self._core.node.name, self._incarnation, probe, slots, SOFTWARE, gpus=gpus, role=role)
         self._introduce_to(self._lighthouse)
         self.repeat(self._tick)
         self.repeat(self._beat)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import time
 
 from seamark._base.environment import ADDRESS, JOB, STORE_OFFSET
@@ -13,6 +14,8 @@ from seamarkd.agent.actions.keepers import Keepers
 from seamarkd.agent.actions.running_jobs import STORE_LOG, AgentContext
 from seamarkd.agent.rules.effects import StartStore
 from seamarkd.runtime.job_ports import LOWEST, candidates
+
+log = logging.getLogger(__name__)
 
 
 class StoreStarter:
@@ -72,7 +75,7 @@ class StoreStarter:
         store_log = self._jobs.output_of_service(order.job, STORE_LOG)
         for port in [again] if again else candidates(self._host, order.fixed):
             try:
-                return await keeper.start_store(
+                handle = await keeper.start_store(
                     order.incarnation,
                     host=self._host,
                     port=port + STORE_OFFSET,
@@ -82,17 +85,19 @@ class StoreStarter:
             except KeeperError as error:
                 if error.code != "port_in_use":
                     raise
-        raise PortsTaken(order.fixed, self._host)
+                continue
+            if order.fixed not in (0, port):
+                pair = f"{order.fixed} or {order.fixed + STORE_OFFSET}"
+                log.warning("seamark: port %s is not free on %s, so MASTER_PORT is %d", pair, self._host, port)
+            return handle
+        raise PortsTaken(again, self._host)
 
 
 class PortsTaken(Exception):
     """Raised when no pair of ports is free for ``MASTER_PORT`` and the job's TCPStore."""
 
-    def __init__(self, fixed: int, host: str) -> None:
-        if fixed:
-            super().__init__(
-                f"port {fixed} or {fixed + STORE_OFFSET} on {host} is in use (MASTER_PORT and the job's store): "
-                "choose another --master-port, or leave it out to have a free pair chosen"
-            )
+    def __init__(self, former: int, host: str) -> None:
+        if former:
+            super().__init__(f"another process has taken port {former + STORE_OFFSET} of the job's store on {host}")
         else:
             super().__init__(f"no free pair of ports from {LOWEST} on was found on {host}")

@@ -268,6 +268,7 @@ def environment(
     local_world_size = sum(other.node == slot.node for other in roster.slots)
     world_size = roster.world_size or len(roster.slots)
     node_count = roster.node_count or len({other.node for other in roster.slots})
+    role = roster.roles.get(slot.node)
     env = job_environment(spec.env, gpus, roster.gpus.get(slot.node))
     if interface := _interface(roster):
         env |= torch_sockets(interface, env)
@@ -278,8 +279,8 @@ def environment(
         "LOCAL_WORLD_SIZE": str(local_world_size),
         "GROUP_RANK": str(slot.group_rank),
         "GROUP_WORLD_SIZE": str(node_count),
-        "ROLE_RANK": str(slot.rank),
-        "ROLE_WORLD_SIZE": str(world_size),
+        "ROLE_RANK": str(role.first_rank + slot.local_rank if role else slot.rank),
+        "ROLE_WORLD_SIZE": str(role.size if role else world_size),
         "MASTER_ADDR": roster.master_addr,
         "MASTER_PORT": str(roster.master_port),
         "TORCHELASTIC_RUN_ID": spec.name,

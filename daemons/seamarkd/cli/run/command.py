@@ -62,7 +62,7 @@ from seamarkd.config.addresses import connectable
 from seamarkd.config.default_suite import has_no_suite, never_had_suite, other_owner_of_head
 from seamarkd.config.directories import MAX_JOB_NAME, even_if_full, job_directory, standalone_directory
 from seamarkd.config.loading import host_watch_settings, load
-from seamarkd.config.rendezvous import RendezvousOptions, find_rendezvous, nodes_of_srun
+from seamarkd.config.rendezvous import RendezvousOptions, find_rendezvous, nodes_of_srun, port_of_ranks
 from seamarkd.config.settings import Settings
 from seamarkd.config.shared_secret import find_secret
 from seamarkd.exit_codes import CONFIGURATION
@@ -191,7 +191,7 @@ def run(
             nnodes = (nodes_of_srun(os.environ),) * 2
         if nnodes[1] > 1 and (cluster := _job_cluster(given, master_port, nnodes[1], settings)):
             name = name or (common_name(given, nnodes[1], stem, master_port) if given.rdzv_id else None)
-            standalone, settings, master_port = True, None, None
+            standalone, settings = True, None
     if settings is not None and has_no_cluster:
         _refuse_on_head_of_others()
     if detach and has_no_cluster:
@@ -268,7 +268,7 @@ def run(
         max_restarts=max_restarts,
         checkpoint_dir=checkpoint_dir or "",
         log_dir=str(log_dir.resolve() if log_dir else home / "logs"),
-        master_port=master_port or 0,
+        master_port=port_of_ranks(given, master_port, nnodes[1]),
         join_timeout=join_timeout,
         preload=_modules(preload),
         worker_group=worker_group,  # type: ignore[arg-type]

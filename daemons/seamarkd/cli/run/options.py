@@ -230,9 +230,9 @@ _OPTIONS = (
     ),
     click.option(
         "--master-port",
-        type=click.IntRange(1_024, 65_533),
+        type=click.IntRange(0, 65_535),
         envvar=pet("--master-port"),
-        help="MASTER_PORT; the job's TCPStore uses this port + 2.",
+        help="MASTER_PORT; 0: a free one. The job's TCPStore uses this port + 2.",
     ),
     click.option(
         "--join-timeout",

@@ -97,6 +97,7 @@ class Nodes:
             told_jobs=hello.told_jobs or (before is not None and before.route == route and before.told_jobs),
             introduced_at=now,
             gpus=hello.gpus,
+            role=hello.role,
             problems=before.problems if before is not None and before.route == route else [],
         )
         cluster.register(hello.node, node)

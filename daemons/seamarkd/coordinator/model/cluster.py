@@ -127,6 +127,8 @@ class Node(Struct):
     """Whether the node's agent has reported its jobs. Only a coordinator restored from a copy requests this."""
     introduced_at: float = 0.0
     gpus: NodeGpus | None = None
+    role: str = ""
+    """As in ``NodeHello``."""
     problems: list[str] = field(default_factory=list)
     """The node's problems as of its agent's last heartbeat."""
 
@@ -343,6 +345,8 @@ class Cluster:
 
     def roster(self, now: float, job: Job) -> Roster:
         """Builds the ``Roster`` message with the job's current members."""
+        index = slot_index(job)
+        roles = {name: self.nodes[name].role for name in index.by_node if name in self.nodes}
         return Roster(
             request=self.next_request(),
             job=job.spec.name,
@@ -365,6 +369,7 @@ class Cluster:
             placement=job.places.placement,
             gpus=job.places.gpus.copy(),
             started_placement=job.places.started_placement,
+            roles=index.role_places(roles),
         )
 
     def roster_to_node(self, job: Job, node: str, roster: Roster) -> list[Effect]:
@@ -376,6 +381,7 @@ class Cluster:
             roster,
             slots=index.by_node[node],
             gpus={node: job.places.gpus[node]} if node in job.places.gpus else {},
+            roles={node: roster.roles[node]} if node in roster.roles else {},
             world_size=len(job.slots),
             node_count=len(index.by_node),
         )

@@ -77,10 +77,9 @@ def test_a_port_in_use(tmp_path: Path) -> None:
         taken.listen()
         port = taken.getsockname()[1]
         options = ("--preload", "none", "--master-port", str(port - 2))
-        with standalone(tmp_path, *options, script=script(tmp_path, "print('never')")) as run:
-            assert run.finish() == 1
-            assert f"port {port - 2} or {port} on 127.0.0.1 is in use" in run.text()
-            assert "--master-port" in run.text()
+        with standalone(tmp_path, *options, script=script(tmp_path, "pass")) as run:
+            assert run.finish() == 0
+            assert f"port {port - 2} or {port} is not free on 127.0.0.1, so MASTER_PORT is " in run.text()
 
 
 @pytest.mark.parametrize("policy", ["replace", "any-failed"])

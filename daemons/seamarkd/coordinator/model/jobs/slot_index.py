@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import math
+from collections import Counter
+from collections.abc import Mapping
 
-from seamark._protocol.messages import Slot
+from seamark._protocol.messages import RolePlace, Slot
 
 WHOLE_ROSTERS = 4
 """Number of a job's nodes that get the slots of all nodes, for a coordinator that is restored from a copy."""
@@ -30,3 +32,14 @@ class SlotIndex:
         self.counts = {node: len(own) for node, own in self.by_node.items()}
         stride = max(1, math.ceil(len(self.by_node) / WHOLE_ROSTERS))
         self.witnesses = frozenset(list(self.by_node)[::stride])
+
+    def role_places(self, roles: Mapping[str, str]) -> dict[str, RolePlace]:
+        """Numbers the ranks within the ``roles`` of their nodes, as torchrun does. Empty if all have the same role."""
+        if len(set(roles.values())) < 2:
+            return {}
+        sizes: Counter[str] = Counter()
+        first_ranks = {}
+        for node, role in roles.items():
+            first_ranks[node] = sizes[role]
+            sizes[role] += self.counts[node]
+        return {node: RolePlace(first_ranks[node], sizes[role]) for node, role in roles.items()}
