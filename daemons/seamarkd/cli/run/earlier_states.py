@@ -14,8 +14,6 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-import click
-
 from seamark._auto.record import directory, names
 from seamark._auto.record.events import RunRecord
 from seamark._auto.record.parent import find_parent
@@ -38,7 +36,7 @@ from seamarkd.cli.run.launchers import PROGRAM
 from seamarkd.cli.run.next_command import command_line, with_options
 from seamarkd.errors import StateError
 from seamarkd.remote.client import DaemonClient
-from seamarkd.views.text import printable
+from seamarkd.runtime.echo import echo
 
 LOCAL_WAIT = 1.0
 """The longest time in seconds for which the start waits for a file system. It never waits for a bucket."""
@@ -123,7 +121,7 @@ class EarlierStates:
         if (stopped := self._findings.stopped) and not self.has_named_run:
             self.has_named_run = True
             for line in lines_about(stopped, sys.argv, self._spec.argv):
-                click.echo(printable(line), err=True)
+                echo(line, err=True)
 
 
 def read_directory(spec: JobSpec, *, has_same_disks: bool) -> Findings:
