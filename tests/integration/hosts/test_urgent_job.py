@@ -53,7 +53,6 @@ def test_a_paused_job_loses_no_step_although_its_coordinator_is_killed(tmp_path,
         assert steps_of(low) == sorted(2 * [*range(1, 91)])
         result = result_in(low.text())
         report = json.loads(made.command("report", "--json"))
-        print(low.text(), made.command("report"), made.command("why", "low"))
     assert report["faults"] == []
     assert [(each["job"], each["cause"], each["step"]) for each in report["planned"]] == [("low", "pause", paused_at)]
     assert result == result_in(torchrun(SCRIPT))
