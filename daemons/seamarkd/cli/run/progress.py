@@ -285,7 +285,7 @@ def recovery_line(incident: Incident, step_seconds: float) -> str:
     """Describes the step from which a job resumed and the time that it lost. ``step_seconds`` is 0 if unknown."""
     step, steps, paused = restored_step(incident), repeated_steps(incident), pause(incident)
     resumed = f"resumed from step {step}" if step >= 0 else "restarted"
-    if steps <= 0 and incident.failures[0].cause.code == cause_codes.PAUSE:
+    if steps <= 0 and any(failure.cause.code == cause_codes.PAUSE for failure in incident.failures):
         return f"{resumed} after a pause of {format_duration(paused)}"
     if incident.outcome == CONTINUED_WITHOUT:
         resumed = f"{resumed} without the lost ranks" if step >= 0 else "continued without the lost ranks"
