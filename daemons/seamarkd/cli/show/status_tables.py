@@ -72,6 +72,7 @@ def draw(report: Report, *, verbose: bool = False) -> Group:
     parts += _limited([_node(row) for row in report.nodes], limit, optional=("agent version", "failures", "since"))
     parts += _limited([_gpus(row) for row in report.gpus], limit)
     parts += _limited([_job(row) for row in report.jobs], limit, optional=("user", "submitted", "priority"))
+    parts += _commands(report.jobs, limit)
     parts += _protection(report.jobs, limit)
     if report.datasets:
         parts.append(_table([_dataset(row) for row in report.datasets]))
@@ -89,6 +90,11 @@ def draw(report: Report, *, verbose: bool = False) -> Group:
     for job, standalone in report.standalone.items():
         parts += [Text(f"\nstandalone job {printable(job)}", style="bold"), draw(standalone.report, verbose=verbose)]
     return Group(*parts)
+
+
+def _commands(jobs: list[JobRow], limit: int) -> list[Table | Text]:
+    found = [Row({"job": row.status.job, "command": row.details.command}) for row in jobs if row.details.command]
+    return [Text(), *_limited(found, limit)] if found else []
 
 
 def _protection(jobs: list[JobRow], limit: int) -> list[Table | Text]:
