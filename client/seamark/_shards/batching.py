@@ -5,6 +5,9 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 
+type Ranges = Collection[tuple[int, int]]
+"""Ranges of positions, with exclusive ends."""
+
 
 class PartIndex(int):
     """The index of a batch, for a part that is not the batch's last. A checkpoint with it ends at the part's end."""
@@ -41,19 +44,21 @@ class Batching:
         self._done = done
         self._given = done
 
-    def spans(self, largest: int, skip: Collection[int], left_out: Collection[tuple[int, int]] = ()) -> Iterator[Span]:
+    def spans(
+        self, largest: int, skip: Collection[int], left_out: Ranges = (), narrowed: Ranges = ()
+    ) -> Iterator[Span]:
         """Yields the remaining work in spans of at most ``largest`` samples.
 
-        ``skip`` has numbers of batches to leave out, and ``left_out`` ranges of positions, with exclusive ends.
+        ``skip`` has batches to leave out, and ``left_out`` samples. Those in ``narrowed`` come one at a time.
         """
         for index, first in enumerate(range(0, self._length, self._batch_size)):
             stop = min(self._length, first + self._batch_size)
             if stop <= self._done or index in skip:
                 continue
             parts = [
-                (at, min(end, at + largest))
+                part
                 for start, end in _without(left_out, max(first, self._done), stop)
-                for at in range(start, end, largest)
+                for part in _parts(start, end, largest, narrowed)
             ]
             for at, end in parts:
                 last = end == parts[-1][1]
@@ -76,7 +81,16 @@ class Batching:
         return -(-samples // self._batch_size) if samples == self._length else samples // self._batch_size
 
 
-def _without(left_out: Collection[tuple[int, int]], start: int, stop: int) -> Iterator[tuple[int, int]]:
+def _parts(start: int, stop: int, largest: int, narrowed: Ranges) -> Iterator[tuple[int, int]]:
+    """Divides a range into parts of at most ``largest`` samples, and of one sample within ``narrowed``."""
+    while start < stop:
+        limits = [max(first, start + 1) for first, end in narrowed if start < end]
+        end = min(stop, start + largest, *limits)
+        yield start, end
+        start = end
+
+
+def _without(left_out: Ranges, start: int, stop: int) -> Iterator[tuple[int, int]]:
     """The parts of the range from ``start`` to ``stop`` (exclusive) that are not left out."""
     for first, end in sorted(left_out):
         if first >= stop:

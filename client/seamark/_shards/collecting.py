@@ -137,7 +137,8 @@ class Collector:
             shard.complete(wait=False)
             return
         self._saved = batch
-        if self._shards.settling_is_due:
+        # In a narrowed batch the next failure is near, and only a checkpoint shows that the shard makes progress.
+        if self._shards.settling_is_due or (shard.lease.narrowed and len(batch) == 1):
             self._checkpoint()
 
     def fail(self, batch: ResultBatch, error: BaseException | str, kind: str) -> None:
@@ -176,7 +177,7 @@ def batches(
         name: the name of the data set, unique in the job. All ranks pass the same arguments.
         size: the number of samples.
         batch_size: samples in a batch. The last batch of a shard may have fewer, and so may any batch after running out
-            of memory.
+            of memory. A batch that keeps failing comes again one sample at a time, so that only bad samples are lost.
         out: a directory for this data set alone, on a file system that all ranks share. It is created if missing.
         shard_size: samples that are leased together; by default those of one batch.
         inputs: identifies the data, as for ``seamark.shards``.

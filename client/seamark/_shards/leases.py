@@ -88,6 +88,9 @@ class Shards:
         current_batch.share_with_agent(worker)
         self.current: Shard | None = None
         """The shard that the loop reached last."""
+        # A loop that was left early, or a trainer, never learns that its data set has finished.
+        for earlier in open_shards():
+            earlier._line.disconnect()
         if digest:
             self._line.learn_release()
         self._line.ask(OpenShards, spec=spec, afresh=afresh, inputs=digest)
@@ -100,6 +103,7 @@ class Shards:
         if not self._leased:
             self._leased.extend(self._next_shards())
         if not self._leased:
+            self._line.disconnect()
             raise StopIteration
         before, self.current = self.current, self._leased.popleft()
         current_batch.set_in_hand(InHand(self.current.lease_id))
@@ -243,6 +247,8 @@ class Shards:
             page = self._line.page(first)
             yield from (entry for entry in page.entries if entry.state == "DONE")
             first = page.following
+        if self.finished:
+            self._line.disconnect()
 
     @property
     def in_hand(self) -> Shard | None:
@@ -300,7 +306,7 @@ _open: list[Shards] = []
 
 
 def open_shards() -> list[Shards]:
-    """The consumers in this process that have a connection."""
+    """The consumers in this process that were not closed."""
     return _open.copy()
 
 

@@ -69,8 +69,14 @@ class Line:
         self._lock = threading.Lock()
         self._requests = itertools.count(time.monotonic_ns() // 1_000)
         self._lease: _Pending | None = None
-        warn = partial(log.warning, "dropped an unreadable answer: %s")
-        self._agent = AgentClient(who.address, consumer, on_unreadable=warn)
+        self._client: AgentClient | None = None
+
+    @property
+    def _agent(self) -> AgentClient:
+        if self._client is None:
+            warn = partial(log.warning, "dropped an unreadable answer: %s")
+            self._client = AgentClient(self._worker.address, self._consumer, on_unreadable=warn)
+        return self._client
 
     def ask(self, message: type[Message], /, **fields: Any) -> ShardAnswer:
         """Send a request, and wait until the answer is not "wait". Raises a ShardError if the coordinator refuses."""
@@ -174,10 +180,22 @@ class Line:
         if not self._agent.send(message):
             log.debug("the agent is not reading its messages: the request will be sent again")
 
+    def disconnect(self) -> None:
+        """Frees the connection's threads and descriptors, unless a request is under way. The next one reconnects."""
+        if os.getpid() != self._pid or not self._lock.acquire(blocking=False):
+            return
+        try:
+            client = self._client
+            if client is not None and self._lease is None:
+                self._client = None
+                client.close()
+        finally:
+            self._lock.release()
+
     def close(self, linger_ms: int = 0) -> None:
         """Close the connection."""
-        if os.getpid() == self._pid:
-            self._agent.close(linger_ms)
+        if os.getpid() == self._pid and self._client is not None:
+            self._client.close(linger_ms)
 
 
 def _granted(answer: ShardAnswer) -> ShardAnswer:

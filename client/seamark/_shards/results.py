@@ -9,11 +9,12 @@ import os
 import sys
 from array import array
 from bisect import bisect_right
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, ValuesView
 from itertools import chain
 from pathlib import Path
 from typing import Any
 
+from seamark._base.shortening import listed
 from seamark._protocol.messages import Dataset
 from seamark._shards.leases import Shards
 from seamark._shards.result_files import (
@@ -39,7 +40,7 @@ class Results(Mapping[int, Any]):
     """A mapping from sample index to result, in sample order. Samples without a result are omitted.
 
     Attributes:
-        skipped: the numbers of the missing samples: those of quarantined batches and shards, and of failed shards.
+        skipped: the numbers of the missing samples: quarantined ones, and those of failed shards.
     """
 
     def __init__(self, spans: Iterable[tuple[int, int, ResultLocation]], size: int) -> None:
@@ -74,6 +75,20 @@ class Results(Mapping[int, Any]):
     def __len__(self) -> int:
         return self._size - len(self.skipped)
 
+    def values(self) -> ValuesView[Any]:
+        """The results of all samples, in their order.
+
+        Raises:
+            ResultsError: a sample has no result, so the later results would be in the wrong places.
+        """
+        if self.skipped:
+            raise ResultsError(
+                f"{len(self.skipped)} of {self._size} samples have no result ({listed(self.skipped)}), so values() "
+                "would not line up with the inputs: use items(), which has the index of each result, or "
+                f"[results.get(i, placeholder) for i in range({self._size})]"
+            )
+        return super().values()
+
     def __repr__(self) -> str:
         return f"<Results of {len(self)} samples, {len(self.skipped)} left out>"
 
@@ -83,6 +98,8 @@ def results(out: str | os.PathLike[str]) -> Results:
 
         for i, result in seamark.results("results").items():
             print(files[i], result)
+
+    ``skipped`` lists the samples that have no result. If there are any, ``values()`` raises a ``ResultsError``.
 
     Args:
         out: the directory. Reading it needs no daemon.

@@ -71,7 +71,7 @@ class Shard:
         attempt: 1 for the first attempt.
         progress: complete batches that are checkpointed, also by earlier leases.
         samples_done: samples that are checkpointed. It may end within a batch, and is 0 before ``batches`` is called.
-        skip: the numbers of quarantined batches.
+        skip: the numbers of the batches that have quarantined samples.
         batch_size_scale: 1.0, or less after running out of memory.
     """
 
@@ -124,10 +124,11 @@ class Shard:
         return shuffled(start, stop, self._spec.size, self._spec.shuffle_seed, self.epoch)
 
     def batches(self, batch_size: int) -> Iterator[Batch]:
-        """Yields the remaining batches: all after the last checkpoint, except quarantined ones.
+        """Yields the remaining batches: all after the last checkpoint, without quarantined samples.
 
         After running out of memory a batch comes in several parts, of ``batch_size`` times ``batch_size_scale``
-        samples. The iterator ends early if the lease ends (``checkpoint`` returned False).
+        samples. A batch that keeps failing comes one sample at a time. The iterator ends early if the lease ends
+        (``checkpoint`` returned False).
 
         Args:
             batch_size: samples in a batch.
@@ -141,7 +142,8 @@ class Shard:
         self._batching = Batching(length, batch_size, self.samples_done)
         left_out = self.lease.left_out
         skipped = self.skip - {gap.batch for gap in left_out}
-        for span in self._batching.spans(largest, skipped, [(gap.start, gap.stop) for gap in left_out]):
+        gaps = [(gap.start, gap.stop) for gap in left_out]
+        for span in self._batching.spans(largest, skipped, gaps, self.lease.narrowed):
             if self.lost:
                 break
             self.nothing_left = False

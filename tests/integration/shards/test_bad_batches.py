@@ -1,4 +1,4 @@
-"""Batches that end whoever runs them, each in its own way: they are left out and named, and all others are done."""
+"""Samples that end whoever runs them, each in its own way: they are left out and named, and all others are done."""
 
 from __future__ import annotations
 
@@ -54,21 +54,18 @@ PRELOAD = {"loop": "none", "loader": TORCH[1]}
 
 @pytest.mark.integration
 @pytest.mark.parametrize(("way", "bad"), [("loop", [33, 71, 118, 152, 187]), ("loader", [33])])
-def test_a_batch_that_fails_in_two_processes_is_left_out_and_no_restart_is_charged(
-    way: str, bad: list[int], tmp_path: Path
-) -> None:
+def test_only_the_samples_that_end_their_process_are_left_out(way: str, bad: list[int], tmp_path: Path) -> None:
     script = tmp_path / "script.py"
     script.write_text(SCRIPT)
-    options = ("--independent", "--nproc-per-node", "2", "--max-restarts", "6", "--preload", PRELOAD[way])
+    options = ("--independent", "--nproc-per-node", "2", "--preload", PRELOAD[way])
     with standalone(tmp_path, *options, script=script, arguments=(str(tmp_path), way)) as run:
         assert run.finish() == 0, run.text() + run.logs()
         decisions = run.why()["decisions"]
         assert [one["action"] for one in decisions].count("Quarantine") == len(bad)
-        assert len(decisions) == 2 * len(bad)
+        assert len(decisions) == 4 * len(bad)
         samples = set(map(int, (tmp_path / "samples").read_text().split()))
         left_out = set(range(200)) - samples
-        assert left_out >= set(bad)
-        assert len(left_out) <= 5 * len(bad)
+        assert left_out == set(bad)
         assert run.text().count("(samples ") == len(bad)
 
 

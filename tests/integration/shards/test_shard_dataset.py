@@ -105,14 +105,13 @@ def test_a_worker_of_a_fork_server_that_dies_is_known_by_its_batch(tmp_path: Pat
 
 
 @pytest.mark.parametrize("start", ["fork", "forkserver"])
-def test_a_sample_that_can_t_be_read_is_left_out_with_its_batch(tmp_path: Path, start: str) -> None:
+def test_a_sample_that_can_t_be_read_is_left_out_alone(tmp_path: Path, start: str) -> None:
     with run_of(tmp_path, "--poison", "57", "--start", start) as run:
         run.finish()
         missing = set(range(120)) - set(trained(run))
-        assert 57 in missing
-        assert len(missing) <= 4
+        assert missing == {57}
         assert set(trained(run).values()) == {1}
         assert [(one["kind"], one["action"]) for one in run.why()["decisions"]] == [
-            ("poison_input", "Retry"),
+            *[("poison_input", "Retry")] * 3,
             ("poison_input", "Quarantine"),
         ]

@@ -138,11 +138,9 @@ def undisturbed(two: Suite, inputs: Path, tmp_path_factory: pytest.TempPathFacto
         run.close()
 
 
-def test_the_undisturbed_run_leaves_out_the_poisoned_batch_alone(undisturbed: dict[str, Any], inputs: Path) -> None:
+def test_the_undisturbed_run_leaves_out_the_poisoned_file_alone(undisturbed: dict[str, Any], inputs: Path) -> None:
     names = sorted(path.name for path in inputs.iterdir())
-    place = names.index(POISON)
-    batch = names[place - place % BATCH : place - place % BATCH + BATCH]
-    assert sorted(undisturbed) == [name for name in names if name not in batch], "each file, by its own name"
+    assert sorted(undisturbed) == [name for name in names if name != POISON], "each file, by its own name"
 
 
 def test_kills_poison_oom_a_drained_node_and_a_coordinator_change_nothing_in_the_output(
@@ -170,7 +168,7 @@ def test_kills_poison_oom_a_drained_node_and_a_coordinator_change_nothing_in_the
         assert [one["state"] for one in shards] == ["DONE"] * (FILES // SHARD)
         assert len({one["lease_id"] for one in shards}) == len(shards)
         (poisoned,) = [one for one in shards if one["skip"]]
-        assert f"batches left out: shard {poisoned['shard']} batch {poisoned['skip'][0]}" in run.text()
+        assert f"left out: shard {poisoned['shard']} batch {poisoned['skip'][0]}" in run.text()
         story = " ".join(two.command("why", "hurt").split())
         for told in ("oom 1 of 3", "poison_input: attempt 2 of 2", "transient 1 of 3", "was killed by SIGKILL"):
             assert told in story, story
@@ -221,9 +219,6 @@ def test_random_kills_change_nothing_in_the_output(
             elif victim in (ranks := run.ranks()):
                 os.kill(ranks[victim].pid, signal.SIGKILL)
         assert run.finish() == 0, run.text() + two.logs()
-        merged = run.merged()
-        # Where the poisoned batch was halved, out of memory, its other file has a result, too.
-        assert POISON not in merged
-        assert {name: merged.get(name) for name in undisturbed} == undisturbed
+        assert run.merged() == undisturbed
     finally:
         run.close()

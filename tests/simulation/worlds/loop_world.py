@@ -168,6 +168,9 @@ class LoopLine(Line):
         (spec,) = self.world.disk.datasets.values()
         return ShardsPage(0, "job", self._consumer, spec, entries, -1)
 
+    def disconnect(self) -> None:
+        """Nothing is connected."""
+
     def close(self, linger_ms: int = 0) -> None:
         """Nothing is open."""
 
@@ -421,13 +424,15 @@ class LoopWorld:
         for shard in ledger.in_state(ShardState.QUARANTINED):
             left_out.update(range(shard * self.shard_size, min((shard + 1) * self.shard_size, self.size)))
         self.happened["left out"] += len(left_out)
+        assert left_out >= self.bad
         if self.directory.exists():
             results._finished = {}
             merged = seamark.results(self.directory)
             assert left_out.issuperset(merged.skipped)
             assert all(result.startswith(f"{sample} by ") for sample, result in merged.items())
             self.check_once("merged", Counter(iter(merged)), set(merged.skipped))
-            assert (self.directory / "all.txt").read_text().split("\n") == [*merged.values()] or not merged
+            lines = (self.directory / "all.txt").read_text().split("\n")
+            assert {sample: line for sample, line in enumerate(lines) if line} == merged
             last = [(file, result) for rank, file, result in self.printed if rank == 0][-len(merged) :]
             assert last == [*merged.items()]
             return

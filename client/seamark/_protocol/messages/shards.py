@@ -54,6 +54,7 @@ class ShardLease(Part, frozen=True):
     ``progress`` batches are done and durable from earlier leases, and those in ``skip`` are quarantined. ``samples``:
     how many samples of the shard are done, which may end within a batch; 0 if only batches are known. ``resumed_from``:
     the lease under which that was checkpointed. ``left_out``: the samples of the batches in ``skip``, if known.
+    ``narrowed``: half-open ranges of positions whose samples are run one at a time, because their batch has failed.
     """
 
     dataset: Name
@@ -66,6 +67,7 @@ class ShardLease(Part, frozen=True):
     samples: Count = 0
     resumed_from: Count = 0
     left_out: list[LeftOut] = []
+    narrowed: list[tuple[Count, Count]] = []
 
 
 class ShardRequest(Message, frozen=True):

@@ -42,6 +42,8 @@ class Evidence(Struct, frozen=True, kw_only=True):
     reported: str = ""
     """The kind that the worker reported; any other text counts as no report."""
     reported_text: str = ""
+    is_caught: bool = False
+    """The script has called ``fail``."""
     batch: int | None = None
     """The batch that the worker ran."""
     samples: tuple[int, int] = (0, 0)

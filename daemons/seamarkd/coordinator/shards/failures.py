@@ -1,7 +1,7 @@
 """Decides what happens to a shard when the worker that has it fails.
 
-``classification.py`` finds the kind of the failure and ``retry.py`` the action. This file collects the evidence and
-applies the action to the ledger.
+``classification.py`` finds the kind of the failure and ``retry.py`` and ``narrowing.py`` the action. This file collects
+the evidence and applies the action to the ledger.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from seamark._runtime_config import RuntimeConfig
 from seamarkd.common.failure_patterns import Pattern
 from seamarkd.coordinator.shards.classification import Evidence, classify
 from seamarkd.coordinator.shards.ledger import Account, Lease, Ledger, ShardState
+from seamarkd.coordinator.shards.narrowing import narrow
 from seamarkd.coordinator.shards.retry import Decision, Failure, GiveUp, Quarantine, Retry, decide
 
 
@@ -91,8 +92,10 @@ class ShardFailures:
             worker=lease.holder.member,
             process=lease.holder.consumer,
             progressed=account.progress > account.failed_at,
+            is_caught=evidence.is_caught,
         )
         decision = decide(failure, account.budgets, self._config, self._rng, now)
+        decision = narrow(failure, decision, now)
         _apply(now, ledger, lease, decision)
         return ShardDecision(
             number=self._numbers(),

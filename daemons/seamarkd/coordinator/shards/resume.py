@@ -73,12 +73,14 @@ def reopened(saved: SavedDataset) -> SavedDataset:
 def _retry_batches(known: Account, *, all_of_them: bool) -> Account:
     """Lifts the quarantine of batches so that they are retried. The shard resumes from the first of them."""
     tried = known.budgets.tried
-    called_bad = {batch.batch for batch in tried if batch.quarantined and not batch.processes and not all_of_them}
-    again = [span for span in known.left_out if span.batch not in called_bad]
+    called_bad = [batch for batch in tried if batch.quarantined and not batch.processes and not all_of_them]
+    bad_batches = {batch.batch for batch in called_bad}
+    bad_samples = {batch.samples for batch in called_bad}
+    again = [span for span in known.left_out if (span.start, span.stop) not in bad_samples]
     return replace(
         known,
-        skip=[batch for batch in known.skip if batch in called_bad],
-        left_out=[span for span in known.left_out if span.batch in called_bad],
+        skip=[batch for batch in known.skip if batch in bad_batches],
+        left_out=[span for span in known.left_out if (span.start, span.stop) in bad_samples],
         progress=min([known.progress, *(span.batch for span in again)]),
         samples=min([known.samples, *(span.start for span in again)]),
     )

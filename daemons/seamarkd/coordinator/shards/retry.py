@@ -16,6 +16,7 @@ any of the last three rows   ``no_progress_cycles``                             
 
 A batch may also be the cause of a failure of another kind (``Verdict.suspicion``). It is quarantined after failures in
 two processes. If it may have run out of memory, its quarantine resets the budgets as a checkpoint does.
+``narrowing.py`` then limits a quarantine to the batch's bad samples.
 """
 
 from __future__ import annotations
@@ -54,6 +55,8 @@ class Failure(Struct, frozen=True, kw_only=True):
     """Positions of the batch in the shard, the end exclusive; (0, 0) if only its number is known."""
     progressed: bool = False
     """There was a durable checkpoint since the shard's last failure or its first start."""
+    is_caught: bool = False
+    """The script has reported the failure with ``fail``, and continues without a restart."""
 
 
 class FailedBatch(Struct, frozen=True):
@@ -94,6 +97,8 @@ class Budgets(Struct, frozen=True, kw_only=True):
     """Failed batches. A checkpoint does not delete them."""
     batch_size_scale: float = 1.0
     """The fraction of the batch size that the shard runs with. It is never raised: the memory stays the same."""
+    narrowed: tuple[tuple[int, int], ...] = ()
+    """Positions of bad batches, whose samples are run one at a time. A checkpoint does not delete them."""
 
 
 class Retry(Struct, frozen=True):
@@ -132,7 +137,7 @@ class Decision(Struct, frozen=True):
 def decide(failure: Failure, budgets: Budgets, config: RuntimeConfig, rng: random.Random, now: float) -> Decision:
     """Decides what happens to the shard after this failure. ``budgets`` are the shard's before it."""
     if failure.progressed:
-        budgets = _refilled(budgets)
+        budgets = refilled(budgets)
     if failure.verdict.kind == "poison_input":
         return _poisoned(failure, budgets, config, now)
     if failure.verdict.suspicion != "none" and failure.batch is not None and failure.process:
@@ -145,10 +150,10 @@ def decide(failure: Failure, budgets: Budgets, config: RuntimeConfig, rng: rando
     match failure.verdict.kind:
         case "spot_preemption":
             reason = "spot_preemption: retried at once, not charged"
-            return Decision(Retry(now, "", _because(reason, failure)), budgets)
+            return Decision(Retry(now, "", because(reason, failure)), budgets)
         case "hardware":
             reason = f"hardware: retried at once, not on node {failure.node}, which it is charged to"
-            return Decision(Retry(now, failure.node, _because(reason, failure)), budgets)
+            return Decision(Retry(now, failure.node, because(reason, failure)), budgets)
         case "oom" | "transient" | "timeout" | "unknown" as kind:
             decision = _charged(kind, failure, budgets, config, rng, now)
             given_up = isinstance(decision.action, GiveUp) and failure.verdict.suspicion != "none"
@@ -182,21 +187,30 @@ def _quarantine(failure: Failure, budgets: Budgets, config: RuntimeConfig) -> De
         return None
     if failure.verdict.kind == "hardware" and len(known.nodes) < MIN_PROCESSES:
         return None
-    reason = f"{_name(failure)} failed in {len(known.processes)} processes, and is quarantined"
+    reason = f"{_suspect(failure, budgets)} failed in {len(known.processes)} processes, and is quarantined"
     tried = tuple(replace(batch, quarantined=True) if batch is known else batch for batch in budgets.tried)
-    action = Quarantine(failure.batch, _because(reason, failure), failure.samples)
+    action = Quarantine(failure.batch, because(reason, failure), failure.samples)
     if failure.verdict.suspicion == "after retries":
         # The retries were spent on this batch. In data that is sorted by size, the next one needs its own.
-        budgets = _refilled(budgets)
+        budgets = refilled(budgets)
     return Decision(action, replace(budgets, tried=tried))
 
 
-def _refilled(budgets: Budgets) -> Budgets:
-    return Budgets(tried=budgets.tried, batch_size_scale=budgets.batch_size_scale)
+def refilled(budgets: Budgets) -> Budgets:
+    """Returns the budgets with all retries unspent."""
+    return Budgets(tried=budgets.tried, batch_size_scale=budgets.batch_size_scale, narrowed=budgets.narrowed)
 
 
-def _name(failure: Failure) -> str:
+def name_of(failure: Failure) -> str:
+    """Names the batch that has failed, or its shard if the batch is not known."""
     return f"shard {failure.shard}" if failure.batch is None else f"batch {failure.batch} of shard {failure.shard}"
+
+
+def _suspect(failure: Failure, budgets: Budgets) -> str:
+    """Names what has failed, which is a single sample if its batch was narrowed."""
+    start, stop = failure.samples
+    is_narrowed = any(first < stop and start < end for first, end in budgets.narrowed)
+    return f"a sample of {name_of(failure)}" if is_narrowed else name_of(failure)
 
 
 def _charged(
@@ -205,7 +219,7 @@ def _charged(
     limit: int = getattr(config, f"{kind}_retries")
     spent: int = getattr(budgets, kind)
     if spent >= limit:
-        return _give_up(f"{kind} once more after {limit} of {limit} retries ({kind}_retries)", failure, budgets)
+        return give_up(f"{kind} once more after {limit} of {limit} retries ({kind}_retries)", failure, budgets)
     if budgets.fruitless >= config.no_progress_cycles:
         return _no_progress(failure, budgets, config)
     number = spent + 1
@@ -218,17 +232,17 @@ def _charged(
     # Full jitter: shards that failed together are not retried together.
     delay = rng.uniform(0.0, min(2.0 ** min(number, MAX_DOUBLINGS), config.max_delay))
     reason = f"{kind} {number} of {limit}, retried in {delay:.1f} s{change}"
-    return Decision(Retry(now + delay, "", _because(reason, failure)), budgets)
+    return Decision(Retry(now + delay, "", because(reason, failure)), budgets)
 
 
 def _poisoned(failure: Failure, budgets: Budgets, config: RuntimeConfig, now: float) -> Decision:
-    name = _name(failure)
+    name = _suspect(failure, budgets)
     before = next((batch for batch in budgets.tried if batch.matches(failure)), FailedBatch(failure.batch, ()))
     if before.quarantined:
-        return _give_up(f"poison_input: {name} is quarantined, but was run again", failure, budgets)
+        return give_up(f"poison_input: {name} is quarantined, but was run again", failure, budgets)
     others = tuple(batch for batch in budgets.tried if batch is not before)
     if len(others) >= MAX_FAILED_BATCHES:
-        return _give_up(f"poison_input: more than {MAX_FAILED_BATCHES} batches of this shard failed", failure, budgets)
+        return give_up(f"poison_input: more than {MAX_FAILED_BATCHES} batches of this shard failed", failure, budgets)
     workers = (*before.workers, failure.worker)
     bad = len(workers) >= config.poison_attempts
     known = replace(before, batch=failure.batch, workers=workers, quarantined=bad, samples=failure.samples)
@@ -236,25 +250,27 @@ def _poisoned(failure: Failure, budgets: Budgets, config: RuntimeConfig, now: fl
     reason = f"poison_input: attempt {len(workers)} of {config.poison_attempts} at {name}"
     if bad:
         on = " and ".join(dict.fromkeys(workers))
-        why = _because(f"{reason}, quarantined after it failed on {on}", failure)
+        why = because(f"{reason}, quarantined after it failed on {on}", failure)
         action = Quarantine(failure.batch, why, failure.samples)
         return Decision(action, replace(budgets, tried=tried))
     if budgets.fruitless >= config.no_progress_cycles:
         return _no_progress(failure, budgets, config)
     budgets = replace(budgets, tried=tried, fruitless=budgets.fruitless + 1)
     delay = min(config.poison_delay, config.max_delay)
-    reason = _because(f"{reason}, retried in {delay:.1f} s", failure)
+    reason = because(f"{reason}, retried in {delay:.1f} s", failure)
     return Decision(Retry(now + delay, "", reason), budgets)
 
 
 def _no_progress(failure: Failure, budgets: Budgets, config: RuntimeConfig) -> Decision:
     cycles = f"{config.no_progress_cycles} retries in a row made no new checkpoint (no_progress_cycles)"
-    return _give_up(f"{failure.verdict.kind} again after {cycles}", failure, budgets)
+    return give_up(f"{failure.verdict.kind} again after {cycles}", failure, budgets)
 
 
-def _give_up(reason: str, failure: Failure, budgets: Budgets) -> Decision:
-    return Decision(GiveUp(_because(f"shard {failure.shard} given up: {reason}", failure)), budgets)
+def give_up(reason: str, failure: Failure, budgets: Budgets) -> Decision:
+    """Returns the decision that marks the shard as FAILED."""
+    return Decision(GiveUp(because(f"shard {failure.shard} given up: {reason}", failure)), budgets)
 
 
-def _because(reason: str, failure: Failure) -> str:
+def because(reason: str, failure: Failure) -> str:
+    """Adds the failure's evidence to the reason for a decision."""
     return f"{reason}; {failure.verdict.evidence}"

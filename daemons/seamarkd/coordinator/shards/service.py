@@ -121,7 +121,7 @@ class JobShards:
 
     def summary(self) -> str:
         """The result of all data sets, for the user; empty if there are none."""
-        return "; ".join(texts.summary(ledger) for ledger in self._ledgers.values())
+        return texts.summaries(self._ledgers.values())
 
     def take_changes(self) -> ShardChanges | None:
         """The changes since the last call, to be stored before any answer is sent; None if there are none."""
@@ -182,7 +182,12 @@ class JobShards:
                 batch = request.batch if request.batch >= 0 else None
                 samples = request.start, request.stop
                 evidence = Evidence(
-                    reported=request.kind, reported_text=request.text, batch=batch, samples=samples, text=request.text
+                    reported=request.kind,
+                    reported_text=request.text,
+                    is_caught=True,
+                    batch=batch,
+                    samples=samples,
+                    text=request.text,
                 )
                 reason = self._decide(now, ledger, lease, evidence)
             case ReleaseShard():
@@ -487,4 +492,5 @@ def _lease_message(ledger: Ledger, lease: Lease) -> ShardLease:
         samples=account.samples,
         resumed_from=account.checkpointed_under,
         left_out=account.left_out.copy(),
+        narrowed=list(account.budgets.narrowed),
     )

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
+
 from seamark._base.shortening import listed
 from seamark._protocol.messages import Dataset
 from seamarkd.common.counts import counted
@@ -13,6 +15,8 @@ MAX_DATASETS = 1_000
 """Maximum number of data sets per job."""
 SHARDS_NAMED = 10
 """Maximum number of shards listed in a message."""
+DATASETS_NAMED = 5
+"""Maximum number of complete data sets listed in a message."""
 
 
 def refusal(spec: Dataset, name: str, known: Dataset | None, datasets: int) -> str:
@@ -46,6 +50,15 @@ def why_wait(ledger: Ledger, holder: Holder, now: float) -> str:
     return f"{text}, the first in {max(0.0, due - now):.1f} s" if due is not None else text
 
 
+def summaries(ledgers: Collection[Ledger]) -> str:
+    """The result of a job's data sets. If many of them have nothing left out, these are only counted."""
+    others = [ledger for ledger in ledgers if not ledger.complete or any(ledger.skipped())]
+    whole = len(ledgers) - len(others)
+    if whole <= DATASETS_NAMED:
+        return "; ".join(map(summary, ledgers))
+    return "; ".join([f"{whole} data sets done", *map(summary, others)])
+
+
 def summary(ledger: Ledger) -> str:
     """How many shards are done, and which are not."""
     total, done = ledger.spec.total, ledger.count(ShardState.DONE)
@@ -57,11 +70,11 @@ def summary(ledger: Ledger) -> str:
     left = ledger.count(ShardState.PENDING) + ledger.count(ShardState.LEASED)
     text += f", {left} not finished" if left else ""
     skipped = [f"shard {shard} batch {batch}{_samples(ledger, shard, batch)}" for shard, batch in ledger.skipped()]
-    return f"{text}, batches left out: {listed(skipped, SHARDS_NAMED)}" if skipped else text
+    return f"{text}, left out: {listed(skipped, SHARDS_NAMED)}" if skipped else text
 
 
 def _samples(ledger: Ledger, shard: int, batch: int) -> str:
-    """The numbers of the samples in a batch that is left out; empty if they are not known."""
+    """The numbers of a batch's samples that are left out; empty if they are not known."""
     spans = ledger.samples_left_out(shard, batch)
     if not spans:
         return ""

@@ -54,3 +54,8 @@ def test_samples_are_left_out_whatever_the_batch_size() -> None:
 def test_a_checkpoint_covers_the_skipped_samples_after_its_batch() -> None:
     batching = Batching(12, 6, 0)
     assert [batching.reach(span.index) for span in batching.spans(6, (), [(4, 8)])] == [6, 12]
+
+
+def test_narrowed_samples_come_one_at_a_time_whatever_the_batch_size() -> None:
+    spans = Batching(12, 6, 0).spans(6, (), [(5, 6)], [(4, 8)])
+    assert [(span.start, span.stop) for span in spans] == [(0, 4), (4, 5), (6, 7), (7, 8), (8, 12)]

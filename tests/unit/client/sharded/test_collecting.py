@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import pickle
 from collections.abc import Sequence
 from pathlib import Path
@@ -17,6 +18,7 @@ from seamark._shards.leases import MAX_LEASES, most_at_once
 from seamark._shards.requests import ShardError
 from seamark._shards.result_files import Record, ResultsError, records
 from support.shard_socket import INCARNATION, ShardServer
+from support.standalone import wait_for
 
 
 def heard(shard_server: ShardServer, kind: type[Message]) -> list[Any]:
@@ -93,15 +95,45 @@ def test_batches_that_a_lost_process_has_saved_are_not_repeated(
     assert list(seamark.results(tmp_path / "out").values()) == ["before"] * 4 + ["after"] * 6
 
 
-def test_a_bad_batch_is_left_out_and_named(shard_server: ShardServer, tmp_path: Path) -> None:
+def test_a_bad_sample_is_left_out_and_named(shard_server: ShardServer, tmp_path: Path) -> None:
     for batch in seamark.batches("set", size=10, batch_size=2, shard_size=10, out=tmp_path / "out"):
         if 9 in batch.indices:
             batch.fail("no text", kind="poison_input")
         else:
-            batch.save(np.ones((2, 3)))
+            batch.save(np.ones((len(batch), 3)))
     results = seamark.results(tmp_path / "out")
-    assert results.skipped == [8, 9]
-    assert results[7].tolist() == [1.0] * 3
+    assert results.skipped == [9]
+    assert results[8].tolist() == [1.0] * 3
+
+
+def test_results_with_a_gap_are_not_given_without_their_indices(shard_server: ShardServer, tmp_path: Path) -> None:
+    for batch in seamark.batches("set", size=20, batch_size=8, out=tmp_path / "out"):
+        if {0, 11, 12} & set(batch.indices):
+            batch.fail("no text", kind="poison_input")
+        else:
+            batch.save(named(batch.indices))
+    results = seamark.results(tmp_path / "out")
+    assert dict(results) == {index: f"sample {index}" for index in range(20) if index not in (0, 11, 12)}
+    with pytest.raises(ResultsError, match=r"3 of 20 samples have no result \(0, 11, 12\).*use items\(\)"):
+        results.values()
+
+
+def test_finished_data_sets_keep_no_threads_and_descriptors(shard_server: ShardServer, tmp_path: Path) -> None:
+    def held() -> tuple[int, int]:
+        return len(os.listdir("/proc/self/task")), len(os.listdir("/proc/self/fd"))
+
+    threads, descriptors = held()
+    for number in range(10):
+        shards = seamark.shards(f"whole-{number}", size=2, shard_size=1)
+        for shard in shards:
+            shard.complete()
+        assert len(list(shards.results())) == 2
+        next(seamark.shards(f"left-{number}", size=1, shard_size=1)).complete()
+        for batch in filter(None, seamark.ShardDataset(f"read-{number}", size=1, shard_size=1, batch_size=1)):
+            batch.done()
+    assert not list(seamark.shards("last", size=0, shard_size=1))
+    # The shared memory of the latest ShardDataset has two descriptors.
+    wait_for("their end", lambda: held()[0] <= threads and held()[1] <= descriptors + 2)
 
 
 def test_an_exception_is_reported_with_its_batch_and_a_break_releases_the_shard(

@@ -30,7 +30,7 @@ from seamarkd.coordinator.shards.classification import Evidence
 from seamarkd.coordinator.shards.ledger import MAX_HELD, Ledger, ShardRow, ShardState
 from seamarkd.coordinator.shards.records import SavedDataset, SavedShards, ShardChanges
 from seamarkd.coordinator.shards.service import Answer, JobShards
-from seamarkd.coordinator.shards.texts import MAX_DATASETS, MAX_SHARDS
+from seamarkd.coordinator.shards.texts import MAX_DATASETS, MAX_SHARDS, summaries
 
 SET = Dataset("set", 8, 4)
 KILLED = Evidence(status=-9)
@@ -523,7 +523,7 @@ def test_a_batch_that_fails_twice_on_any_ranks_is_skipped_and_the_shard_complete
     assert third.skip == [2]
     assert kinds(made.say(CompleteShard, third, 0, more=True)) == ["done"]
     assert made.shards.complete
-    assert made.shards.summary() == "data set set: 1 of 1 shard done, batches left out: shard 0 batch 2"
+    assert made.shards.summary() == "data set set: 1 of 1 shard done, left out: shard 0 batch 2"
 
 
 def crashed(made: Bench, process: str, start: int, stop: int) -> None:
@@ -537,23 +537,22 @@ def crashed(made: Bench, process: str, start: int, stop: int) -> None:
     made.now += 100.0
 
 
-def test_samples_that_crash_two_processes_are_skipped_by_position() -> None:
+def test_a_sample_that_crashes_its_batch_and_then_two_processes_alone_is_skipped_by_position() -> None:
     made = bench(Dataset("set", 20, 10, shuffle_seed=3), ranks=1)
-    for process in ("p0", "p1"):
-        crashed(made, process, 4, 8)
+    for number, samples in enumerate([(4, 8), (4, 8), (6, 7), (6, 7)]):
+        crashed(made, f"p{number}", *samples)
     lease = made.lease(0)
-    assert (lease.skip, lease.left_out) == ([1], [LeftOut(1, 4, 8)])
-    numbers = ", ".join(map(str, shuffled(4, 8, 20, 3, 0)))
-    assert f"batches left out: shard 0 batch 1 (samples {numbers})" in made.shards.summary()
+    assert (lease.skip, lease.left_out, lease.narrowed) == ([1], [LeftOut(1, 6, 7)], [(4, 8)])
+    (number,) = shuffled(6, 7, 20, 3, 0)
+    assert f"left out: shard 0 batch 1 (samples {number})" in made.shards.summary()
     made.restart()
-    again = made.lease(0)
-    assert (again.skip, again.left_out) == ([1], [LeftOut(1, 4, 8)])
+    assert made.lease(0) == lease
 
 
 def test_a_shard_of_which_every_sample_is_bad_is_not_done() -> None:
-    made = bench(Dataset("set", 8, 8), ranks=1)
-    for number, start in enumerate((0, 0, 4, 4)):
-        crashed(made, f"p{number}", start, start + 4)
+    made = bench(Dataset("set", 2, 2), ranks=1)
+    for number, samples in enumerate([(0, 2), (0, 2), (0, 1), (0, 1), (1, 2), (1, 2)]):
+        crashed(made, f"p{number}", *samples)
     assert made.state(0) == "QUARANTINED"
     assert made.shards.finished
     assert not made.shards.complete
@@ -690,3 +689,8 @@ def test_a_pause_grants_no_leases_and_does_not_count_towards_the_attempt_timeout
     shards.paused = False
     shards.tick(2_000.0)
     assert [decision.kind for decision in shards.decisions] == [], "a minute without a disk is no attempt's"
+
+
+def test_the_report_at_the_end_only_counts_many_complete_data_sets() -> None:
+    ledgers = [Ledger(size, Dataset(f"set-{size}", size, 1)) for size in [0] * 6 + [2]]
+    assert summaries(ledgers) == "6 data sets done; data set set-2: 0 of 2 shards done, 2 not finished"
