@@ -10,13 +10,15 @@ the script. If the child fails, the monitor forks another one, which joins the r
 
 from __future__ import annotations
 
+import hmac
 import os
 import sys
 from collections.abc import Collection
+from contextlib import suppress
 
 from seamark._base import environment as names
 from seamark._base.container_init import fork_below_init
-from seamark._base.job_settings import INSECURE
+from seamark._base.job_settings import INSECURE, JOB_SECRET
 from seamark._base.system_calls import why_unsupported
 from seamark._monitor.backoff import Lives
 from seamark._monitor.launch import LaunchedRank, MonitorError
@@ -79,7 +81,23 @@ def fork_and_monitor(
     _check_can_fork()
     fork_below_init()
     place = LaunchedRank.read(os.environ, insecure=insecure or INSECURE.read())
+    _derive_job_secret()
     Monitor(place, restart_delay, max_restarts, frozenset(clean_exit_codes) | {0}).run()
+
+
+def _derive_job_secret() -> None:
+    """Gives the ranks a secret that follows from their key, unless they have a secret or no key."""
+    if not os.environ.get(names.SECURITY_KEYS):
+        return
+    # Imported only here: it imports msgspec, which a monitor without keys does not need.
+    from seamark._protocol.keys import KeysError, client_key
+
+    # The local agent reports a key that can't be used.
+    with suppress(KeysError):
+        key = client_key()
+        if key is not None:
+            secret = hmac.digest(key.secret.encode(), b"seamark job secret", "sha256")
+            os.environ.setdefault(JOB_SECRET.name, secret.hex())
 
 
 def _check_can_fork() -> None:

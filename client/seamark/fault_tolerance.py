@@ -203,9 +203,10 @@ class RankMonitorClient:
         distributed = sys.modules.get("torch.distributed")
         if distributed is None or not distributed.is_initialized():
             return mine
-        found: list[dict[Kind, float]] = [{}] * distributed.get_world_size()
-        distributed.all_gather_object(found, mine)
-        return largest(*found)
+        # Imported only here: it imports torch. Its group checks the peers before it unpickles what they send.
+        from seamark._torch.group import gather
+
+        return largest(*gather(mine))
 
     def _calculate(self, longest: Mapping[Kind, float], kinds: Collection[Kind], skip: bool) -> bool:
         if not kinds or any(kind not in longest for kind in kinds):

@@ -26,6 +26,7 @@ import threading
 from collections.abc import Callable
 from contextlib import ExitStack
 from datetime import timedelta
+from functools import partial
 from typing import Any
 
 import torch
@@ -54,6 +55,7 @@ from seamark._replicas.manager_thread import LOCAL, ManagerThread
 from seamark._replicas.plan import HealingPlan, Mode, compute_plan, next_commit, participation
 from seamark._replicas.process_group import ReconfigurableGroup
 from seamark._replicas.rank import CLOSED, ManagerError, QuorumTimeout, RankSession
+from seamark._replicas.secret import replica_secret
 from seamark._replicas.sharded_state import with_meshes, without_meshes
 from seamark._replicas.state_source import StateSource
 
@@ -191,6 +193,7 @@ class Manager:
         lighthouse = found.address
         self._key = found.key()
         self._keys_directory = found.keys
+        self._secret = partial(replica_secret, lighthouse, self._key)
         host = own_address(hostname, lighthouse) if hostname else own_address_towards(lighthouse)
         if not is_loopback(host) and (interface := interface_towards(host)):
             os.environ |= torch_sockets(interface, os.environ)
@@ -219,7 +222,7 @@ class Manager:
 
         self._group = pg if pg is not None else ReconfigurableGroup("gloo", self._timeout)
         self._context: zmq.Context[Any] = zmq.Context()
-        self._source = StateSource(self._context, self._key, self._rank)
+        self._source = StateSource(self._context, self._key, self._secret, self._rank)
         self._executor = concurrent.futures.ThreadPoolExecutor(1, thread_name_prefix="seamark-quorum")
         self._manager_thread: ManagerThread | None = None
         self._cleanup = ExitStack()
@@ -260,7 +263,7 @@ class Manager:
             address = LOCAL
         else:
             address, self.replica_id = self._store.wait_for_manager()
-        self._states = StateServer(host)
+        self._states = StateServer(self._secret, host)
         self._cleanup.callback(self._states.close)
         # This also cuts a group that is just being made for a quorum: nothing is configured from now on.
         self._cleanup.callback(self._group.cut)

@@ -9,6 +9,8 @@ Loading, identifying and patching code: ``after_import``, ``code_copy``, ``kept_
 Settings and errors: ``environment``, ``exceptions``, ``ignored_arguments``, ``job_settings``, ``ladder``,
 ``nccl_files``, ``setting_types``, ``transitions``, ``unknown_variables`` and ``value_checks``.
 
+Proofs of a secret between two processes: ``proofs``.
+
 Files and text: ``disk_space``, ``files``, ``hostnames``, ``passwords``, ``printable``, ``script_files``,
 ``secret_texts``, ``secret_values``, ``shell``, ``shortening``, ``shown_paths``, ``text_files`` and ``urls``.
 """

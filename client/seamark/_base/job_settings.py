@@ -208,7 +208,7 @@ SECRET = _declare(
     "guide/hosts.md#several-hosts")
 SECRET_FILE = _declare(
     "SEAMARK_SECRET_FILE", Location(), "",
-    "A file that has this secret.",
+    "A file that has this secret. Replica groups without keys use it too.",
     "reference/rendezvous.md", "`~/.config/seamark/secret`")
 INSECURE = _declare(
     "SEAMARK_INSECURE", Switch(), False,

@@ -4,15 +4,14 @@ A `StateServer` offers the state of one quorum and step. `fetch_state` brings it
 
 On the wire, with all numbers big-endian:
 
-1. the fetcher sends ``SMHQ``, the quorum id, the step, and how many seconds it waits;
-2. the server sends ``SMHA``, 1 or 2, a length, and as many bytes. After a 2 they are an error message that says why
-there is
-   no state. After a 1 they are the skeleton of the state (``encoding.py``);
-3. the server sends the bytes of the tensors, in the order of the skeleton, which has their sizes.
+1. both prove their secret (``_base/proofs.py``);
+2. the fetcher sends ``SMHQ``, the quorum id, the step, and how many seconds it waits;
+3. the server sends ``SMHA``, 1 or 2, a length, and as many bytes. After a 2 they are an error message that says why
+   there is no state. After a 1 they are the skeleton of the state (``encoding.py``);
+4. the server sends the bytes of the tensors, in the order of the skeleton, which has their sizes.
 
 The fetcher allocates each tensor when its bytes come. If the stream ends early or is invalid, it raises `HealingError`
-and keeps nothing. There is no checksum and no check of who connects: like the process group, this belongs on the job's
-own network.
+and keeps nothing. There is no checksum and no encryption.
 """
 
 from __future__ import annotations
@@ -26,6 +25,10 @@ from collections.abc import Callable
 
 import torch
 
+from seamark._base.hostnames import is_loopback
+from seamark._base.job_settings import REFUSE_RELAYS
+from seamark._base.proofs import check_connection, warn_of_relay
+from seamark._replicas.secret import CURE
 from seamark._state.encoding import HEADER_LIMIT, memory_of, pack, unpack
 from seamark._state.skeletons import HealingError
 
@@ -43,7 +46,7 @@ SENTENCE_LIMIT = 16_384
 TIMEOUT_LIMIT = 86_400.0
 FETCHES_AT_ONCE = 16
 REQUEST_TIMEOUT = 5.0
-"""Seconds that a connected fetcher has to send its request, so that a silent one does not keep its place for long."""
+"""Seconds that a connected fetcher has for its proof and request, so that a silent one does not keep its place."""
 CONNECT_TIMEOUT = 5.0
 """Seconds that a host has to accept a connection; one that has disappeared never does."""
 GRACE = 1.0
@@ -56,11 +59,20 @@ CLOSE_TIMEOUT = 10.0
 _log = logging.getLogger(__name__)
 
 
-def fetch_state(address: str, *, quorum_id: int, step: int, timeout: float, gone: Callable[[], bool] = bool) -> object:
+def fetch_state(
+    address: str,
+    secret: Callable[[], bytes],
+    *,
+    quorum_id: int,
+    step: int,
+    timeout: float,
+    gone: Callable[[], bool] = bool,
+) -> object:
     """Fetch the state that a `StateServer` offers for this quorum and step; wait if there is no offer yet.
 
     Args:
         address: the server's ``HOST:PORT``.
+        secret: returns the secret that the server has to prove.
         quorum_id: the quorum in which this replica group heals.
         step: the step of the state.
         timeout: seconds for connection, waiting and transfer together; at most a day.
@@ -70,7 +82,7 @@ def fetch_state(address: str, *, quorum_id: int, step: int, timeout: float, gone
         The state, with its tensors on the CPU.
 
     Raises:
-        HealingError: there is no server, it refused, the transfer was cut or invalid, or took longer than `timeout`.
+        HealingError: no server with the secret is there, it refused, or the transfer failed or took too long.
         ValueError: `timeout`, `quorum_id` or `step` is out of range.
     """
     if not 0 < timeout <= TIMEOUT_LIMIT:
@@ -80,6 +92,7 @@ def fetch_state(address: str, *, quorum_id: int, step: int, timeout: float, gone
     try:
         with _connection_to(address, timeout) as connection:
             stream = _Stream(connection, deadline, gone)
+            _check_peer(stream, secret(), is_server=False)
             stream.send(REQUEST.pack(ASKS, quorum_id, step, stream.remaining()))
             return _receive_state(stream)
     except (HealingError, OSError) as error:
@@ -95,15 +108,17 @@ class StateServer:
     daemons, so a process can end during a fetch.
     """
 
-    def __init__(self, host: str = "127.0.0.1") -> None:
+    def __init__(self, secret: Callable[[], bytes], host: str = "127.0.0.1") -> None:
         """Listen on a free port.
 
         Args:
+            secret: returns the secret that a fetcher has to prove.
             host: the name or address by which other hosts reach this one.
 
         Raises:
             OSError: this host can't listen there.
         """
+        self._secret = secret
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
         self._listener = socket.create_server((host, 0), family=family, backlog=128)
         port = self._listener.getsockname()[1]
@@ -230,6 +245,7 @@ class StateServer:
 
     def _answer(self, connection: socket.socket) -> None:
         stream = _Stream(connection, time.monotonic() + REQUEST_TIMEOUT)
+        _check_peer(stream, self._secret(), is_server=True)
         request = bytearray(REQUEST.size)
         stream.receive(memoryview(request))
         magic, quorum_id, step, timeout = REQUEST.unpack(request)
@@ -341,6 +357,13 @@ class _Stream:
                 raise HealingError("the connection ended too early")
             done += count
 
+    def swap(self, message: bytes) -> bytes:
+        """Sends a message, and returns as many bytes from the other side."""
+        self.send(message)
+        received = bytearray(len(message))
+        self.receive(memoryview(received))
+        return bytes(received)
+
     def peer_left(self) -> bool:
         """Whether the fetcher, which has sent its whole request, has closed the connection."""
         self.connection.setblocking(False)
@@ -348,6 +371,20 @@ class _Stream:
             return not self.connection.recv(1, socket.MSG_PEEK)
         except BlockingIOError:
             return False
+
+
+def _check_peer(stream: _Stream, secret: bytes, *, is_server: bool) -> None:
+    """Raises a HealingError unless the other side has the secret, and is connected in a way that is allowed."""
+    try:
+        is_relayed = check_connection(stream.connection, secret, stream.swap, is_server=is_server)
+    except PermissionError:
+        raise HealingError(f"it does not have this replica group's secret: {CURE}") from None
+    if not is_relayed:
+        return
+    # No NAT lies between two processes on the loopback interface.
+    if is_loopback(stream.connection.getsockname()[0]) or REFUSE_RELAYS.read():
+        raise HealingError("another process relays the connection (docs/operate/security.md)")
+    warn_of_relay()
 
 
 def _connection_to(address: str, timeout: float) -> socket.socket:

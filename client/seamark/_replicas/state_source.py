@@ -21,9 +21,10 @@ log = logging.getLogger(__name__)
 class StateSource:
     """The replica group from which this rank heals."""
 
-    def __init__(self, context: zmq.Context[Any], key: Key | None, rank: int) -> None:
+    def __init__(self, context: zmq.Context[Any], key: Key | None, secret: Callable[[], bytes], rank: int) -> None:
         self._context = context
         self._key = key
+        self._secret = secret
         self._rank = rank
         self._session: RankSession | None = None
 
@@ -40,7 +41,9 @@ class StateSource:
             self._session = None
             session.close()
         assert isinstance(where, StateAddress)
-        state = fetch_state(where.address, quorum_id=plan.quorum_id, step=plan.max_step, timeout=timeout, gone=gone)
+        state = fetch_state(
+            where.address, self._secret, quorum_id=plan.quorum_id, step=plan.max_step, timeout=timeout, gone=gone
+        )
         log.info(
             "rank %d: fetched the state of step %d from replica rank %s in %.0f ms",
             self._rank,

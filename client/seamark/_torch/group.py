@@ -23,12 +23,13 @@ import torch
 import torch.distributed as dist
 
 from seamark._base.patching import patch
+from seamark._base.proofs import warn_of_relay
 from seamark._base.rank_tree import Decision, Reduction, Runs, column_sums, neighbours_of
 from seamark._torch import collectives, communicators, nccl
 from seamark._torch.distributed import OWN_GROUPS
 from seamark._torch.gloo_sockets import Creation, GlooLoop, GroupWatch
 from seamark._torch.init_again import destroy_without_deadlock
-from seamark._torch.membership import check_peer, job_secret, warn_of_relay
+from seamark._torch.membership import check_peer, job_secret
 from seamark._torch.private_sockets import keep_from_children
 
 DESCRIPTION = OWN_GROUPS

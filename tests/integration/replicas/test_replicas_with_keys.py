@@ -16,7 +16,6 @@ import seamark
 from seamark._protocol.codec import decode, encode
 from seamark._protocol.keys import Key, KeysError, own, revoke
 from seamark._protocol.messages import (
-    VERSION,
     FailureEvent,
     LighthouseStatus,
     Refused,
@@ -95,8 +94,8 @@ def test_a_door_is_open_to_the_clients_key_alone(keys: Path) -> None:
         assert inside.poll(10_000)
         known = decode(inside.recv_multipart())
         assert isinstance(known, StateAddress) or (isinstance(known, Refused) and known.code != "NOT_ALLOWED")
-        of_a_newer_release = [b"SM" + bytes((VERSION, 250)), msgpack.packb({"request": 6})]
-        inside.send_multipart(of_a_newer_release)
+        header, _ = encode(StateAddressRequest(6, 0))
+        inside.send_multipart([header, msgpack.packb({"request": 6, "group_rank": "no number"})])
         assert inside.poll(10_000)
         unread = decode(inside.recv_multipart())
         assert isinstance(unread, Refused)

@@ -9,10 +9,8 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import hmac
 import os
 import re
-import secrets
 import socket
 import threading
 import time
@@ -22,6 +20,7 @@ import msgspec
 
 from seamark._base.environment import STORE
 from seamark._base.job_settings import JOB_SECRET, MIRROR_INTERFACE
+from seamark._base.proofs import check_connection
 from seamark._objects.bucket import receive, send
 from seamark._protocol.interfaces import interface_addresses
 from seamark._storage.memory.description import Description, decode
@@ -39,7 +38,6 @@ PATIENCE = 10.0
 PATIENCE_FOR_PARCELS = 60.0
 """Seconds for which a new host waits for those offers before its script starts. Giving up costs training."""
 LOOK_EVERY = 0.1
-PROOF_BYTES = 32
 
 SnapshotName = tuple[Version, int]
 """A snapshot's version and rank."""
@@ -181,18 +179,9 @@ def _check_peer(connection: socket.socket, *, is_server: bool) -> None:
     secret = os.fsencode(os.environ.get(JOB_SECRET.name, ""))
     if not secret:
         raise PermissionError("the job has no secret")
-    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     connection.settimeout(PATIENCE)
-    challenge = secrets.token_bytes(PROOF_BYTES)
-    own = challenge, connection.getsockname()[:2]
-    theirs = _swap(connection, challenge), connection.getpeername()[:2]
-
-    def proof(*signed: object) -> bytes:
-        return hmac.digest(secret, b"seamark prefetch" + repr(signed).encode(), "sha256")
-
-    received = _swap(connection, proof(is_server, own, theirs))
-    if not hmac.compare_digest(received, proof(not is_server, theirs, own)):
-        raise PermissionError("the peer does not have the job's secret, or the connection is relayed")
+    if check_connection(connection, secret, functools.partial(_swap, connection), is_server=is_server):
+        raise PermissionError("the connection is relayed")
     connection.settimeout(None)
 
 

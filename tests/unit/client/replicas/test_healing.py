@@ -25,6 +25,7 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from seamark._base.proofs import DIGEST_BYTES, check_connection
 from seamark._replicas import healing
 from seamark._replicas.healing import HealingError, StateServer, fetch_state
 from seamark._state import encoding
@@ -33,6 +34,18 @@ from support.standalone import wait_for
 
 PATIENCE = 60.0
 LARGE = 32 << 20  # bytes: more than the buffers of a connection hold
+
+
+def secret() -> bytes:
+    return b"of the replica groups"
+
+
+def prove(connection: socket.socket, *, is_server: bool = False, secret: bytes = secret()) -> None:
+    def swap(message: bytes) -> bytes:
+        connection.sendall(message)
+        return connection.recv(len(message), socket.MSG_WAITALL)
+
+    check_connection(connection, secret, swap, is_server=is_server)
 
 
 def serving_threads() -> int:
@@ -59,18 +72,18 @@ def _nothing_left() -> Iterator[None]:
 
 @pytest.fixture
 def server() -> Iterator[StateServer]:
-    server = StateServer()
+    server = StateServer(secret)
     yield server
     server.close()
 
 
 def fetch(server: StateServer, quorum_id: int = 1, step: int = 1, timeout: float = PATIENCE) -> Any:
-    return fetch_state(server.address, quorum_id=quorum_id, step=step, timeout=timeout)
+    return fetch_state(server.address, secret, quorum_id=quorum_id, step=step, timeout=timeout)
 
 
 def sent(state: object) -> Any:
     """A state after its way over a connection."""
-    server = StateServer()
+    server = StateServer(secret)
     try:
         server.offer(1, 1, lambda: state)
         return fetch(server)
@@ -405,6 +418,7 @@ def stalled(server: StateServer, quorum_id: int = 1, step: int = 1) -> Iterator[
     """A fetcher that read the skeleton and then nothing more; with the bytes that are still to come."""
     host, port = server.address.split(":")
     with socket.create_connection((host, int(port)), timeout=PATIENCE) as connection:
+        prove(connection)
         connection.sendall(healing.REQUEST.pack(healing.ASKS, quorum_id, step, PATIENCE))
         _, kind, length = healing.ANSWER.unpack(exactly(connection, healing.ANSWER.size))
         assert kind == healing.STATE
@@ -508,7 +522,7 @@ def test_closing_the_server_fails_a_waiting_fetch(server: StateServer) -> None:
 
 def test_a_server_can_be_closed_twice_and_then_refuses_offers_and_fetches() -> None:
     before = connections()
-    server = StateServer()
+    server = StateServer(secret)
     server.offer(1, 1, lambda: "state")
     assert fetch(server) == "state"
     server.close()
@@ -533,7 +547,7 @@ def test_a_callable_that_hangs_does_not_hold_up_closing(
         free.wait(PATIENCE)
         return "too late"
 
-    server = StateServer()
+    server = StateServer(secret)
     server.offer(1, 1, state)
     with ThreadPoolExecutor(1) as pool:
         future = pool.submit(fetch, server)
@@ -563,6 +577,7 @@ def test_a_fetcher_that_disconnects_frees_its_serving_thread(server: StateServer
     host, port = server.address.split(":")
     for _ in range(healing.FETCHES_AT_ONCE):
         with socket.create_connection((host, int(port))) as connection:
+            prove(connection)
             connection.sendall(healing.REQUEST.pack(healing.ASKS, 1, 1, PATIENCE))
     # Their requests would wait for PATIENCE seconds, so the threads must end well before that.
     wait_for("the serving threads", lambda: serving_threads() == 1, PATIENCE / 2)
@@ -585,6 +600,7 @@ def test_a_malformed_request_is_disconnected(server: StateServer, request_: byte
     server.offer(1, 1, lambda: "state")
     host, port = server.address.split(":")
     with socket.create_connection((host, int(port)), timeout=PATIENCE) as connection:
+        prove(connection)
         with contextlib.suppress(OSError):  # it may have hung up already
             connection.sendall(request_)
             connection.shutdown(socket.SHUT_WR)
@@ -596,7 +612,45 @@ def test_a_peer_that_sends_no_request_is_disconnected(server: StateServer, monke
     monkeypatch.setattr(healing, "REQUEST_TIMEOUT", 0.05)
     host, port = server.address.split(":")
     with socket.create_connection((host, int(port)), timeout=PATIENCE) as connection:
+        assert rest(connection) == DIGEST_BYTES, "only its challenge"
+
+
+# --- who gets a state, and whose state is taken
+
+
+def test_a_fetcher_with_another_secret_gets_no_state(server: StateServer) -> None:
+    asked = []
+    server.offer(1, 1, lambda: asked.append(1))
+    host, port = server.address.split(":")
+    with socket.create_connection((host, int(port)), timeout=PATIENCE) as connection:
+        with pytest.raises(PermissionError):
+            prove(connection, secret=b"another")
+        with contextlib.suppress(OSError):  # it may have hung up already
+            connection.sendall(healing.REQUEST.pack(healing.ASKS, 1, 1, PATIENCE))
         assert rest(connection) == 0
+    assert not asked
+
+
+def test_the_state_of_a_server_with_another_secret_is_not_taken() -> None:
+    with contextlib.closing(StateServer(lambda: b"another")) as server:
+        server.offer(1, 1, lambda: "state")
+        with pytest.raises(HealingError, match="does not have this replica group's secret: .* the same client.key"):
+            fetch(server)
+
+
+def test_a_relay_on_this_host_gets_no_state(server: StateServer) -> None:
+    server.offer(1, 1, lambda: "state")
+    host, port = server.address.split(":")
+    with socket.create_server((host, 0)) as relay, ThreadPoolExecutor(1) as thread:
+        address = f"{host}:{relay.getsockname()[1]}"
+        fetched = thread.submit(fetch_state, address, secret, quorum_id=1, step=1, timeout=PATIENCE)
+        with relay.accept()[0] as fetcher, socket.create_connection((host, int(port)), PATIENCE) as source:
+            for size in (DIGEST_BYTES, 2 * DIGEST_BYTES):
+                source.sendall(exactly(fetcher, size))
+                fetcher.sendall(exactly(source, size))
+            assert rest(source) == 0
+            with pytest.raises(HealingError, match="another process relays the connection"):
+                fetched.result()
 
 
 # --- what the fetcher is told
@@ -631,7 +685,8 @@ class Recording:
                 return
             with connection:
                 try:
-                    exactly(connection, healing.REQUEST.size)
+                    prove(connection, is_server=True)
+                    connection.recv(healing.REQUEST.size, socket.MSG_WAITALL)
                     connection.sendall(self.content)
                     if self._stays:
                         self._left.wait(PATIENCE)
@@ -639,7 +694,7 @@ class Recording:
                     continue
 
     def fetch(self, timeout: float = PATIENCE) -> Any:
-        return fetch_state(self.address, quorum_id=1, step=1, timeout=timeout)
+        return fetch_state(self.address, secret, quorum_id=1, step=1, timeout=timeout)
 
 
 def stream_of(state: object) -> bytes:
@@ -762,7 +817,7 @@ def test_a_fetch_from_a_hanging_server_times_out(content: bytes) -> None:
 def test_a_fetch_from_a_hanging_server_ends_once_its_process_is_reported_lost() -> None:
     known = iter([False, True])
     with Recording(stays=True) as recording, pytest.raises(HealingError, match="its process was lost meanwhile"):
-        fetch_state(recording.address, quorum_id=1, step=1, timeout=PATIENCE, gone=lambda: next(known))
+        fetch_state(recording.address, secret, quorum_id=1, step=1, timeout=PATIENCE, gone=lambda: next(known))
 
 
 def test_a_fetch_from_a_closed_port_says_that_nothing_listens_there() -> None:
@@ -770,7 +825,7 @@ def test_a_fetch_from_a_closed_port_says_that_nothing_listens_there() -> None:
         reserved.bind(("127.0.0.1", 0))
         address = f"127.0.0.1:{reserved.getsockname()[1]}"
         with pytest.raises(HealingError, match=f"step 5 could not be fetched from {address}: nothing listens there"):
-            fetch_state(address, quorum_id=2, step=5, timeout=PATIENCE)
+            fetch_state(address, secret, quorum_id=2, step=5, timeout=PATIENCE)
 
 
 @pytest.mark.parametrize(
@@ -778,7 +833,7 @@ def test_a_fetch_from_a_closed_port_says_that_nothing_listens_there() -> None:
 )
 def test_a_malformed_address_is_refused(address: str) -> None:
     with pytest.raises(HealingError, match="it is not HOST:PORT"):
-        fetch_state(address, quorum_id=2, step=5, timeout=PATIENCE)
+        fetch_state(address, secret, quorum_id=2, step=5, timeout=PATIENCE)
 
 
 @pytest.mark.parametrize(
@@ -794,7 +849,7 @@ def test_arguments_out_of_range_are_refused(quorum_id: int, step: int, timeout: 
 
 def test_a_state_can_be_fetched_over_ipv6() -> None:
     try:
-        server = StateServer("::1")
+        server = StateServer(secret, "::1")
     except OSError:
         pytest.skip("this host has no IPv6")
     try:

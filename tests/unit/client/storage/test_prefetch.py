@@ -10,6 +10,7 @@ import pytest
 import torch.distributed as dist
 
 from seamark._base.job_settings import JOB_SECRET
+from seamark._base.proofs import DIGEST_BYTES
 from seamark._checkpoint_files.streams import Streaming
 from seamark._objects.archive import Archive
 from seamark._objects.chunks import CHUNK_BYTES
@@ -141,8 +142,8 @@ def test_the_hosts_find_each_other_in_a_real_store(hold, memory, monkeypatch):
 def test_a_peer_without_the_proof_gets_only_a_challenge_and_a_proof(hold):
     offer = hold(snapshot(NEW, 1, [b"weights"]))
     with socket.create_connection(offer.address) as connection, connection.makefile("rb") as answers:
-        connection.sendall(bytes(2 * neighbours.PROOF_BYTES))
-        assert len(answers.read()) == 2 * neighbours.PROOF_BYTES
+        connection.sendall(bytes(3 * DIGEST_BYTES))
+        assert len(answers.read()) == 3 * DIGEST_BYTES
 
 
 def test_nothing_passes_a_relay(hold):
@@ -150,8 +151,9 @@ def test_nothing_passes_a_relay(hold):
 
     def relay(listener):
         with listener, listener.accept()[0] as near, socket.create_connection(offer.address) as far:
-            for source, target in [(near, far), (far, near)] * 2:
-                target.sendall(source.recv(neighbours.PROOF_BYTES, socket.MSG_WAITALL))
+            for size in (DIGEST_BYTES, 2 * DIGEST_BYTES):
+                far.sendall(near.recv(size, socket.MSG_WAITALL))
+                near.sendall(far.recv(size, socket.MSG_WAITALL))
             after_proofs.extend([near.recv(1), far.recv(1)])
 
     after_proofs = []

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from seamark._torch.membership import DIGEST_BYTES, Proofs
+from seamark._base.proofs import DIGEST_BYTES, Proofs
+from seamark._torch.membership import refusal_of
 
 CHALLENGES = [bytes([rank]) * DIGEST_BYTES for rank in range(2)]
 STRANGER = ("10.0.0.9", 999)
@@ -19,7 +20,7 @@ def proof(rank, peer, secret=b"secret", challenges=CHALLENGES, *, is_relayed=Fal
 
 
 def refusal(rank: int, sent: bytes, received: bytes) -> str:
-    return Proofs(b"secret", CHALLENGES, rank, 1 - rank).refusal(sent, received)
+    return refusal_of(Proofs(b"secret", CHALLENGES, rank, 1 - rank), 1 - rank, sent, received)
 
 
 def test_ranks_with_the_secret_and_a_direct_connection_accept_each_other(monkeypatch) -> None:
