@@ -15,8 +15,15 @@
 #SBATCH --no-kill
 set -uo pipefail
 
-# Allow unencrypted connections, on a network that you trust. To use keys, set SEAMARK_SECURITY_KEYS instead.
-export SEAMARK_INSECURE=1
+python=${PYTHON:-python}
+
+# The ranks authenticate each other with a key. Unless you name one, the job gets its own, in the shared home directory.
+if [[ -z ${SEAMARK_SECURITY_KEYS:-} ]]; then
+    keys=$(mktemp -d "$HOME/.seamark-keys.XXXXXX") || exit
+    trap 'rm -rf "$keys"' EXIT
+    export SEAMARK_SECURITY_KEYS=$keys
+    PATH=$(dirname "$(command -v "$python")"):$PATH seamark keys init >/dev/null || exit
+fi
 
 # In the last task of an array, SLURM_JOB_ID stands for the whole array.
 job=$SLURM_JOB_ID
@@ -32,7 +39,7 @@ for signal in TERM USR1 USR2; do
     trap "scancel --signal=$signal $job" "$signal"
 done
 SEAMARK_EXIT_CODE_DIR=$codes srun --no-kill --kill-on-bad-exit=0 --wait=0 ${oom_option:+"$oom_option=0"} \
-    "${PYTHON:-python}" "$@" &
+    "$python" "$@" &
 ranks=$!
 while kill -0 "$ranks" 2>/dev/null; do sleep 0.2; done
 # If a trapped signal interrupts `wait` just when the process ends, bash loses the exit code. So wait only once it has

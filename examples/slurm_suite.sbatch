@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Trains under Slurm with Seamark's daemons: an agent on each node of the allocation, lighthouse and coordinator on the
-# first. For new jobs, schedulers/srun.sbatch is shorter and encrypted. Here the daemons' files are in TMPDIR and are
+# first. For new jobs, schedulers/srun.sbatch is shorter. Here the daemons' files are in TMPDIR and are
 # deleted with the job, so write logs and checkpoints elsewhere.
 #
 #   sbatch --nodes 4 slurm_suite.sbatch --nproc-per-node 8 --log-dir logs train.py --steps 1000
@@ -26,15 +26,19 @@ head=$(scontrol show hostnames "$SLURM_JOB_NODELIST" | head -n 1)
 port=${SEAMARK_PORT:-$((20000 + 8 * (31 * SLURM_JOB_ID % 1500)))}
 export SEAMARK_LIGHTHOUSE_ADDRESS=tcp://$head:$port SEAMARK_LIGHTHOUSE_EVENTS=tcp://$head:$((port + 1))
 export SEAMARK_COORDINATOR_ADDRESS=tcp://$head:$((port + 2))
-# Without keys, everyone who reaches these ports can run programs as you. On a cluster with users whom you don't trust,
-# set SEAMARK_SECURITY_KEYS in the place of this line.
-export SEAMARK_SECURITY_INSECURE=true
+# The job has its own keys. Without them, everyone who reaches these ports could run programs as you.
+keys=$(mktemp -d "${TMPDIR:-/tmp}/seamark-keys.XXXXXX") || exit
+trap 'rm -rf "$keys"' EXIT
+export SEAMARK_SECURITY_KEYS=$keys
+SEAMARK_AGENT_NODE=$head seamark keys init >/dev/null || exit
+scontrol show hostnames "$SLURM_JOB_NODELIST" | xargs seamark keys add >/dev/null || exit
 
-# Runs on each node: starts the daemons, prints the exit code of the start, and keeps them until standard input ends.
+# Runs on each node: reads the keys, starts the daemons, prints the exit code of the start, and keeps the daemons until
+# standard input ends.
 on_node() {
     place=$(mktemp -d "${TMPDIR:-/tmp}/seamark.XXXXXX") || { echo 1; exit 1; }
-    mkdir -m 0700 "$place/run"
-    export place XDG_RUNTIME_DIR=$place/run XDG_STATE_HOME=$place/state
+    mkdir -m 0700 "$place/run" "$place/keys"
+    export place XDG_RUNTIME_DIR=$place/run XDG_STATE_HOME=$place/state SEAMARK_SECURITY_KEYS=$place/keys
     export SEAMARK_AGENT_NODE=$SLURMD_NODENAME SEAMARK_AGENT_HOST=$SLURMD_NODENAME
     killed_at=$((1 << 62))
     trap told_to_end TERM
@@ -43,7 +47,7 @@ on_node() {
     exec {life}> >(exec setsid --fork bash -c "$(declare -f take_down); take_down")
     roles=agent
     ((SLURM_PROCID)) || roles=lighthouse,coordinator,agent
-    seamark up --roles "$roles" {life}>&- >&2
+    read -r archive && base64 --decode <<<"$archive" | tar -xzC "$place/keys" && seamark up --roles "$roles" {life}>&- >&2
     code=$?
     echo "$code"
     # These signals are for the ranks, and `seamark run` forwards them.
@@ -86,6 +90,8 @@ coproc daemons {
 }
 step=$daemons_PID
 exec {life}>&"${daemons[1]}" {said}<&"${daemons[0]}" {daemons[1]}>&- {daemons[0]}<&-
+# srun passes its standard input to all nodes, so they need no shared directory.
+(tar -czC "$keys" . | base64 --wrap=0 && echo) >&"$life"
 
 # If a trapped signal interrupts `wait` just when the process ends, bash loses the exit code. So wait only once it has
 # ended. At the time limit, Slurm's SIGTERM may come even later: it must not end squeue or scontrol.

@@ -82,7 +82,7 @@ install_keys() { # directory on the host
 
 # shellcheck source=scripts/cluster-hosts.sh
 source "$(dirname "$(readlink -f "$0")")/cluster-hosts.sh"
-access=loopback
+access=none
 [[ -z $keys ]] || access=keys
 ! $insecure || access=insecure
 steps=$(read_hosts up "$hostfile" "$access" "$boot" "$heads" "$database") || exit 78

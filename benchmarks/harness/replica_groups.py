@@ -259,6 +259,7 @@ class SuiteFleet(Fleet):
             "SEAMARK_LIGHTHOUSE_ADDRESS": self.lighthouse,
             "SEAMARK_LIGHTHOUSE_EVENTS": self.events,
             "SEAMARK_COORDINATOR_ADDRESS": coordinator,
+            "SEAMARK_SECURITY_INSECURE": "true",
             "SEAMARK_AGENT_NODE": "host",
             "SEAMARK_AGENT_SLOTS": str(REPLICAS),
         }

@@ -90,6 +90,8 @@ class Suite:
             self.command("keys", "init")
             for number in range(1, agents):
                 self.command("keys", "add", f"host-{number}")
+        elif not private:
+            self.env["SEAMARK_SECURITY_INSECURE"] = "true"
 
     def call(self, *arguments: str, **env: str) -> subprocess.CompletedProcess[str]:
         """Runs ``seamark``."""

@@ -152,13 +152,18 @@ def own(directory: Path, role: KeyRole, name: str = "") -> Key:
     return key
 
 
+def keys_directory(environ: Mapping[str, str] = os.environ) -> str:
+    """The directory that ``$SEAMARK_SECURITY_KEYS`` names; empty if no keys are used."""
+    return os.path.expanduser(environ.get(SECURITY_KEYS, ""))
+
+
 def client_key(environ: Mapping[str, str] = os.environ) -> Key | None:
     """The key of a manager, listener or monitor; None if no keys are used.
 
     Raises:
         KeysError: the directory ``$SEAMARK_SECURITY_KEYS`` does not have the key.
     """
-    directory = environ.get(SECURITY_KEYS)
+    directory = keys_directory(environ)
     return own(Path(directory), "client") if directory else None
 
 

@@ -12,7 +12,6 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import NamedTuple
 
-from seamark._base.environment import SECURITY_KEYS
 from seamark._base.hostnames import is_loopback
 from seamark._protocol.default_addresses import (
     SOCKETS,
@@ -24,7 +23,7 @@ from seamark._protocol.default_addresses import (
     shared_addresses,
 )
 from seamark._protocol.interfaces import each_address, host_of
-from seamark._protocol.keys import Key, own
+from seamark._protocol.keys import Key, keys_directory, own
 from seamark._protocol.setting_sources import address_setting, config_files, read_sources
 from seamark._protocol.sockets import encrypted
 
@@ -56,7 +55,7 @@ def find_lighthouse(address: str = "", events: str = "", environ: Mapping[str, s
     """
     if address or events:
         # This may be a job's own lighthouse, which does not have the keys of the host's cluster.
-        return Lighthouse(connectable(address), connectable(events), environ.get(SECURITY_KEYS, ""))
+        return Lighthouse(connectable(address), connectable(events), keys_directory(environ))
     configured = configured_location(environ)
     location = with_defaults(configured, environ)
     address = connectable(location["lighthouse.address"])

@@ -19,6 +19,8 @@ from seamark._base.value_checks import suggest
 SYSTEM_FILE = Path("/etc/seamark/seamark.toml")
 HOST_FILES = ".config/seamark/hosts"
 """The directory of the files that ``seamark up --save`` writes, relative to the home directory."""
+DIRECTORIES = ("paths.run", "paths.state", "paths.log", "security.keys", "coordinator.copies")
+"""The settings that name a directory. They may begin with ``~``."""
 
 Found = dict[str, tuple[str, object]]
 """Maps each setting's key, ``section.name``, to the name of its source and its value."""
@@ -83,6 +85,9 @@ def read_sources(files: list[Path], environ: Mapping[str, str], keys: Collection
         name = variable_of(key)
         if name in environ:
             sources.found[key] = (name, environ[name])
+    for key, (source, value) in sources.found.items():
+        if key in DIRECTORIES and isinstance(value, str) and value.isprintable():
+            sources.found[key] = (source, os.path.expanduser(value))
     return sources
 
 

@@ -36,10 +36,9 @@ import msgspec
 import zmq
 from msgspec import Struct
 
-from seamark._base.environment import SECURITY_KEYS
 from seamark._base.system_calls import pidfd_send_signal
 from seamark._monitor.launch import ANOTHER_PORT
-from seamark._protocol.keys import Key, KeysError, client_key
+from seamark._protocol.keys import Key, KeysError, client_key, keys_directory
 from seamark._protocol.messages import StoreAddress
 from seamark._worker.activity.progress import ProgressPage
 from seamarkd.agent.actions.death_watch import How, is_dying
@@ -391,7 +390,7 @@ async def serve(settings: Settings, monitor: socket.socket) -> None:
     lighthouse = authenticator = None
     try:
         if settings.serves:
-            authenticator = Authenticator(context, key, Path(os.environ[SECURITY_KEYS])) if key is not None else None
+            authenticator = Authenticator(context, key, Path(keys_directory())) if key is not None else None
             lighthouse = LighthouseShell(
                 context, settings.lighthouse, settings.events, settings.serves, authenticator=authenticator
             )

@@ -1,6 +1,6 @@
 """The commands that ``scripts/cluster-up.sh`` and ``cluster-down.sh`` run on each host of a HOSTFILE.
 
-``python -m seamarkd.cluster up NAME loopback|keys|insecure boot|no-boot [HEADS DATABASE] < HOSTFILE`` prints them: a
+``python -m seamarkd.cluster up NAME none|keys|insecure boot|no-boot [HEADS DATABASE] < HOSTFILE`` prints them: a
 fixed number of lines for each host, and no line is empty. ``down NAME OPTION`` does the same for ``seamark down``. Only
 the standard library is imported, as in ``seamarkd.cluster.hostfile``.
 """
@@ -20,7 +20,7 @@ HOME_KEYS = '"$HOME/.config/seamark/keys"'
 """The default directory of a host's keys; the shell on that host expands it."""
 KEY_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]*")
 WITHOUT_KEYS = (
-    "can be reached from other machines. Without keys, every machine that reaches the daemons can control the jobs: "
+    "would listen without keys, and everyone who reaches the daemons could run programs as you: "
     "add --keys DIR, which makes the keys and copies them to the hosts. If you trust every machine on this network, "
     "--insecure starts the daemons without encryption and without keys"
 )
@@ -68,11 +68,10 @@ def steps(
         database: the PostgreSQL database that several heads need.
 
     Raises:
-        HostfileError: the hosts can't reach each other, or a port would be open to other machines without keys.
+        HostfileError: the hosts can't reach each other, or a port would be open without keys.
     """
     head = hostfile.hosts[0].address
-    open_to_all = [] if keys or insecure else [host for host in hostfile.hosts if not is_loopback(host.address)]
-    problems = [hostfile.at(host, f"{host.address} {WITHOUT_KEYS}") for host in open_to_all[:1]]
+    problems = [] if keys or insecure else [hostfile.at(hostfile.hosts[0], f"{head} {WITHOUT_KEYS}")]
     for host in hostfile.hosts:
         if is_loopback(head) and not is_loopback(host.address):
             text = f"{host.address} can't reach the head at {head}"

@@ -18,6 +18,7 @@ from seamark._base.setting_types import SWITCH_WORDS
 from seamark._base.value_checks import suggest
 from seamark._protocol.own_cluster import LOCATION, with_defaults
 from seamark._protocol.setting_sources import (
+    DIRECTORIES,
     Found,
     address_setting,
     config_files,
@@ -28,7 +29,6 @@ from seamark._protocol.setting_sources import (
 from seamark._protocol.sockets import check_address
 from seamarkd.config.settings import (
     ADDRESSES,
-    DIRECTORIES,
     HEALTH_CHECKS,
     KEYS,
     METRICS,

@@ -219,7 +219,6 @@ KEYS: dict[str, msgspec.structs.FieldInfo] = {
     f"{section}.{field.name}": field for section, kind in SECTIONS.items() for field in msgspec.structs.fields(kind)
 }
 """The field definition of every setting, keyed by ``section.name``."""
-DIRECTORIES = ("paths.run", "paths.state", "paths.log", "security.keys", "coordinator.copies")
 """The settings that are absolute paths of directories."""
 ADDRESSES = {"lighthouse.address": "29710", "lighthouse.events": "29711", "coordinator.address": "29712"}
 """The settings that are addresses, and the usual port of each."""

@@ -9,18 +9,23 @@ from collections.abc import Mapping
 
 from seamark._base.hostnames import is_loopback, normalized, problem_of
 from seamark._base.value_checks import suggest
+from seamark._protocol.setting_sources import DIRECTORIES
 from seamark._protocol.sockets import check_address
 from seamarkd.config.metrics_address import metrics_endpoint
 from seamarkd.config.notice_source import METADATA_SERVICES, cloud_of
-from seamarkd.config.settings import ADDRESSES, DIRECTORIES, HEALTH_CHECKS, METRICS, ROLES
+from seamarkd.config.settings import ADDRESSES, HEALTH_CHECKS, METRICS, ROLES, Settings, SettingsError
 from seamarkd.config.shared_suite import group_id
 from seamarkd.config.web_address import web_endpoint
 
 WILDCARDS = ("*", "0.0.0.0", "::")
 NOT_LOOPBACK = (
     "can be reached from other machines. Without keys, every machine that reaches it can control the jobs. Make keys "
-    "(seamark keys init) and set security.keys to their directory, or use 127.0.0.1. If you trust every machine on "
-    "this network, --insecure (security.insecure = true) allows connections without encryption and without keys"
+    "(seamark keys init) and set security.keys to their directory, or remove this setting. If you trust every machine "
+    "on this network, --insecure (security.insecure = true) allows connections without encryption and without keys"
+)
+OPEN_TO_USERS = (
+    "has no keys, so every user of this host could run programs as you. Remove the address, which selects a private "
+    "socket, or make keys (seamark keys init) and set security.keys. If you trust all these users, add --insecure"
 )
 
 
@@ -67,6 +72,17 @@ def find_problems(values: Mapping[str, object]) -> list[tuple[str, str]]:
             reachable.append("agent.host")
         problems += [(key, f"{values[key]} {NOT_LOOPBACK}") for key in reachable]
     return problems
+
+
+def check_coordinator_access(settings: Settings) -> None:
+    """Refuses to start a cluster in which every user of this host could run programs, unless the settings allow that.
+
+    Raises:
+        SettingsError: the coordinator has a TCP port without keys.
+    """
+    address = settings.coordinator.address
+    if address.startswith("tcp://") and not (settings.security.keys or settings.security.insecure):
+        raise SettingsError([f"coordinator.address: {address} {OPEN_TO_USERS}"])
 
 
 def heads_problems(endpoints: Mapping[str, list[tuple[str, str]]]) -> list[tuple[str, str]]:

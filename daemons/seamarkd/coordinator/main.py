@@ -16,6 +16,7 @@ import zmq
 from seamarkd.common.one_account import user_name
 from seamarkd.common.worker_exits import longest_stop
 from seamarkd.config.addresses import check_database, heads_of
+from seamarkd.config.validation import check_coordinator_access
 from seamarkd.coordinator.shell import CoordinatorShell
 from seamarkd.coordinator.storage.former_head import refuse_if_restored
 from seamarkd.coordinator.storage.sqlite import Database, trouble
@@ -92,9 +93,10 @@ def command(
     \b
     Examples:
       seamark-coordinator --config /etc/seamark/seamark.toml
-      seamark-coordinator --address tcp://127.0.0.1:29712 --log-format json
+      seamark-coordinator --log-format json
     """
     chosen = daemon.settings(config, insecure, log_level, log_format, {"coordinator.address": address})
+    check_coordinator_access(chosen)
     check_database(chosen)
     url = chosen.coordinator.database
     own = own_head(chosen.coordinator.address, chosen.agent.host)

@@ -38,7 +38,7 @@ def test_two_hosts_up_a_job_across_both_and_down(tmp_path_factory: pytest.TempPa
         return done.stdout
 
     # Never a unit on the machine of the tests.
-    options = ["--no-boot", *(["--keys", str(home / "suite")] if keyed else [])]
+    options = ["--no-boot", *(["--keys", str(home / "suite")] if keyed else ["--insecure"])]
     up = [str(SCRIPTS / "cluster-up.sh"), *options, str(home / "hostfile")]
     with two_hosts(home) as (head, other, env):
         env["OUT"] = str(home)

@@ -74,14 +74,16 @@ def test_a_directory_that_another_user_has_made_is_not_trusted(machine: Host) ->
     assert (said.returncode, f"/tmp/seamark-61003 belongs to user {BOB}" in said.stderr) == (78, True), said
 
 
-def test_explicit_ports_without_keys_are_warned_of(machine: Host) -> None:
+def test_explicit_ports_without_keys_need_insecure(machine: Host) -> None:
     ports = {
         "SEAMARK_LIGHTHOUSE_ADDRESS": "tcp://127.0.0.1:20710",
         "SEAMARK_LIGHTHOUSE_EVENTS": "tcp://127.0.0.1:20711",
         "SEAMARK_COORDINATOR_ADDRESS": "tcp://127.0.0.1:20712",
     }
     try:
-        up = machine.seamark(ALICE, "up", **ports)
+        refused = machine.seamark(ALICE, "up", **ports)
+        assert (refused.returncode, "could run programs as you" in refused.stderr) == (78, True), refused
+        up = machine.seamark(ALICE, "up", "--insecure", **ports)
         assert up.returncode == 0, up
         (warning,) = up.stderr.splitlines()
         assert "every user of this host can run programs as you" in warning

@@ -116,9 +116,9 @@ def test_ipv6_is_in_brackets_before_a_port_and_nowhere_else() -> None:
     assert (head.destination, other.destination) == ("me@fd00::1", "fd00::2")
 
 
-def test_no_spelling_of_loopback_needs_keys_but_other_hosts_do() -> None:
-    assert len(steps(parse("hosts", b"LOCALHOST\n::1\nip6-localhost\n127.0.0.2\n"))) == 4
-    with pytest.raises(HostfileError, match="^hosts, line 2: gpu-01 can be reached from other machines") as raised:
+def test_all_hosts_need_keys_or_insecure() -> None:
+    assert len(steps(parse("hosts", b"LOCALHOST\n::1\nip6-localhost\n127.0.0.2\n"), insecure=True)) == 4
+    with pytest.raises(HostfileError, match="^hosts, line 1: 127.0.0.1 would listen without keys") as raised:
         steps(parse("hosts", b"10.0.0.1 address=127.0.0.1\ngpu-01\ngpu-02\n"))
     assert sum("add --keys" in problem for problem in raised.value.problems) == 1
 

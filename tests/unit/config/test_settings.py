@@ -10,8 +10,10 @@ import msgspec
 import pytest
 
 from seamark._protocol import setting_sources
+from seamark._protocol.own_cluster import configured_location, find_lighthouse
 from seamarkd.config.loading import load
 from seamarkd.config.settings import ADDRESSES, Settings, SettingsError
+from seamarkd.config.validation import check_coordinator_access
 from support.checkout import ROOT
 
 CONF = ROOT / "conf/seamark.toml"
@@ -352,3 +354,21 @@ def test_a_file_without_addresses_loads_while_a_suite_with_two_heads_runs(
     monkeypatch.setattr("seamark._protocol.own_cluster.environment_of_running", lambda run: heads)
     file = written(tmp_path, "[agent]\nslots = 2\n")
     assert load(file, {"XDG_RUNTIME_DIR": str(tmp_path)}, {}).coordinator.address.startswith("ipc://")
+
+
+def test_directories_may_begin_with_a_tilde(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("HOME", str(tmp_path))
+    file = tmp_path / "seamark.toml"
+    file.write_text('[security]\nkeys = "~/keys"\n')
+    found = load(file, {"SEAMARK_PATHS_LOG": "~/log"}, {})
+    assert (found.keys_directory, found.paths.log) == (tmp_path / "keys", f"{tmp_path}/log")
+    assert configured_location({"SEAMARK_CONFIG": str(file)})["security.keys"] == f"{tmp_path}/keys"
+    assert find_lighthouse("tcp://head:1", "", {"SEAMARK_SECURITY_KEYS": "~/keys"}).keys == f"{tmp_path}/keys"
+
+
+def test_a_coordinator_on_a_loopback_port_starts_only_with_keys_or_insecure() -> None:
+    port = {"coordinator.address": "tcp://127.0.0.1:5"}
+    with pytest.raises(SettingsError, match="every user of this host could run programs as you"):
+        check_coordinator_access(load(None, {}, port))
+    for allowed in ({}, port | {"security.keys": "/keys"}, port | {"security.insecure": True}):
+        check_coordinator_access(load(None, {}, allowed))

@@ -6,6 +6,7 @@ Slurm's commands are stand-ins here, because the real ones can't hit that moment
 from __future__ import annotations
 
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -18,21 +19,22 @@ from support.checkout import ROOT
 ENDS_WITH_A_SIGNAL = 'sleep 0.02; kill -TERM "$PPID"; exit 143'
 STAND_INS = {
     "slurm.sbatch": {"srun": ENDS_WITH_A_SIGNAL},
-    "slurm_suite.sbatch": {"srun": "echo 0; read -r _", "seamark": ENDS_WITH_A_SIGNAL},
+    "slurm_suite.sbatch": {"srun": "read -r _; echo 0; read -r _", "seamark": ENDS_WITH_A_SIGNAL},
 }
 JOBS = 20
 """Not every job hits the moment."""
 
 
 def environment(directory: Path, commands: dict[str, str]) -> dict[str, str]:
-    for name, text in {"scancel": "", "scontrol": 'echo "$@"', **commands}.items():
+    for name, text in {"scancel": "", "scontrol": 'echo "$@"', "seamark": "", **commands}.items():
         (directory / name).write_text(
-            f'#!/bin/sh\n[ "$1" = --help ] && echo " --oom-kill-step[=0|1]" && exit\n{text}\n'
+            f'#!/bin/sh\n[ "$1" = --help ] && echo " --oom-kill-step[=0|1]" && exit\n[ "$1" = keys ] && exit\n{text}\n'
         )
         (directory / name).chmod(0o755)
     return {
         "PATH": f"{directory}:{os.environ['PATH']}",
         "HOME": str(directory),
+        "TMPDIR": str(directory),
         "SLURM_JOB_ID": "7",
         "SLURM_JOB_NODELIST": "n1",
         "SLURM_JOB_NUM_NODES": "1",
@@ -93,3 +95,9 @@ def test_a_job_is_queued_again_if_sigterm_comes_as_its_ranks_end(tmp_path: Path,
                 os.killpg(job.pid, signal.SIGKILL)
                 job.communicate()
     assert ends == [("requeue 7\n", 143)] * JOBS
+
+
+def test_no_shipped_recipe_or_configuration_turns_authentication_off() -> None:
+    files = [path for folder in ("examples", "conf") for path in (ROOT / folder).rglob("*") if path.is_file()]
+    switch = re.compile(rb"--insecure|SEAMARK_\w*INSECURE|insecure\s*[=:]\s*true", re.IGNORECASE)
+    assert [path for path in files if switch.search(path.read_bytes())] == []

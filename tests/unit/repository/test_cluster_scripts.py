@@ -64,11 +64,12 @@ HEAD = (
     "SEAMARK_COORDINATOR_ADDRESS=tcp://{0}:29712"
 )
 
+INSECURE = "SEAMARK_SECURITY_INSECURE=true"
 LASTING = "--save --boot"
 
 
 def test_dry_run_prints_every_step_and_runs_none(cluster: Cluster) -> None:
-    done = cluster.run("up", "--dry-run")
+    done = cluster.run("up", "--dry-run", "--insecure")
     assert done.returncode == 0, done.stderr
     head = HEAD.format("localhost")
     assert done.stdout.splitlines() == [
@@ -76,15 +77,15 @@ def test_dry_run_prints_every_step_and_runs_none(cluster: Cluster) -> None:
             f"+ ssh {host} seamark leave --for tcp://localhost:29712"
             for host in ("localhost", "127.0.0.2", "127.0.0.3")
         ),
-        f"+ ssh localhost env {head} SEAMARK_AGENT_HOST=localhost SEAMARK_AGENT_SLOTS=2 "
+        f"+ ssh localhost env {head} SEAMARK_AGENT_HOST=localhost SEAMARK_AGENT_SLOTS=2 {INSECURE} "
         f"seamark up --roles lighthouse,coordinator,agent {LASTING}",
-        f"+ ssh 127.0.0.2 env {head} SEAMARK_AGENT_HOST=127.0.0.2 SEAMARK_AGENT_NODE=b "
+        f"+ ssh 127.0.0.2 env {head} SEAMARK_AGENT_HOST=127.0.0.2 SEAMARK_AGENT_NODE=b {INSECURE} "
         f"seamark up --roles agent --agents 2 {LASTING}",
-        f"+ ssh 127.0.0.3 env {head} SEAMARK_AGENT_HOST=127.0.0.3 seamark up --roles agent {LASTING}",
+        f"+ ssh 127.0.0.3 env {head} SEAMARK_AGENT_HOST=127.0.0.3 {INSECURE} seamark up --roles agent {LASTING}",
         "# --save writes these settings to ~/.config/seamark/hosts/HOSTNAME.toml on each host",
         "# --boot makes systemd start the daemons at boot: conf/systemd/seamark.service",
     ]
-    without_boot = cluster.run("up", "--dry-run", "--no-boot").stdout
+    without_boot = cluster.run("up", "--dry-run", "--insecure", "--no-boot").stdout
     assert without_boot.count("seamark up ") == without_boot.count(" --save --no-boot\n") == 3
     assert "# --boot" not in without_boot
     down = cluster.run("down", "--dry-run").stdout.splitlines()
@@ -94,7 +95,7 @@ def test_dry_run_prints_every_step_and_runs_none(cluster: Cluster) -> None:
 
 
 def test_down_that_keeps_the_jobs_begins_with_the_head_and_keeps_the_settings(cluster: Cluster) -> None:
-    assert cluster.run("up").returncode == 0
+    assert cluster.run("up", "--insecure").returncode == 0
     done = cluster.run("down", "--keep-jobs")
     assert done.returncode == 0, done.stderr
     first, *others = done.stdout.splitlines()
@@ -106,7 +107,7 @@ def test_down_that_keeps_the_jobs_begins_with_the_head_and_keeps_the_settings(cl
 def test_hosts_with_different_releases_are_refused_before_anything_changes(cluster: Cluster) -> None:
     (cluster.hosts / "127.0.0.3").mkdir()
     (cluster.hosts / "127.0.0.3/release").write_text("2.0")
-    done = cluster.run("up")
+    done = cluster.run("up", "--insecure")
     assert done.returncode == 78
     assert "127.0.0.3 has Seamark 2.0, but localhost has 1.0" in done.stderr
     assert {path.read_text() for path in cluster.hosts.glob("*/commands")} == {"seamark --version\n"}
@@ -114,7 +115,7 @@ def test_hosts_with_different_releases_are_refused_before_anything_changes(clust
 
 def test_up_and_down_are_idempotent(cluster: Cluster) -> None:
     for _ in range(2):
-        done = cluster.run("up")
+        done = cluster.run("up", "--insecure")
         assert done.returncode == 0, done.stderr
         assert cluster.up() == ["127.0.0.2", "127.0.0.3", "localhost"]
     for _ in range(2):
@@ -129,7 +130,7 @@ def test_a_failed_host_takes_down_what_this_call_brought_up_and_no_more(cluster:
     (cluster.hosts / "localhost/up").touch()
     (cluster.hosts / "127.0.0.3").mkdir()
     (cluster.hosts / "127.0.0.3/broken").write_text(code)
-    done = cluster.run("up")
+    done = cluster.run("up", "--insecure")
     assert done.returncode == 1
     assert f"127.0.0.3 failed with exit code {code}" in done.stderr
     assert ("was interrupted while it started" in done.stderr) == (code == "255")
@@ -149,7 +150,7 @@ def test_an_unknown_new_head_ends_no_daemons(cluster: Cluster) -> None:
     follows_another_head(cluster)
     (cluster.hosts / "localhost").mkdir()
     (cluster.hosts / "localhost/broken").write_text("255")
-    done = cluster.run("up")
+    done = cluster.run("up", "--insecure")
     assert done.returncode == 1
     assert "localhost failed with exit code 255" in done.stderr
     assert not (cluster.hosts / "127.0.0.2").exists()
@@ -159,7 +160,7 @@ def test_hosts_go_back_to_their_former_head_if_the_new_one_does_not_start(cluste
     follows_another_head(cluster)
     (cluster.hosts / "localhost").mkdir()
     (cluster.hosts / "localhost/refuses").touch()
-    assert cluster.run("up").returncode == 1
+    assert cluster.run("up", "--insecure").returncode == 1
     commands = (cluster.hosts / "127.0.0.2/commands").read_text().splitlines()
     assert commands == ["seamark --version", "seamark leave --for tcp://localhost:29712", "seamark up"]
 
@@ -169,12 +170,12 @@ def test_a_failed_host_takes_down_no_host_that_follows_a_new_head(cluster: Clust
     follows_another_head(cluster)
     (cluster.hosts / "127.0.0.3").mkdir()
     (cluster.hosts / "127.0.0.3/broken").write_text("1")
-    assert cluster.run("up").returncode == 1
+    assert cluster.run("up", "--insecure").returncode == 1
     assert cluster.up() == ["127.0.0.2", "localhost"]
 
 
 def test_down_stops_the_other_hosts_although_one_fails(cluster: Cluster) -> None:
-    assert cluster.run("up").returncode == 0
+    assert cluster.run("up", "--insecure").returncode == 0
     (cluster.hosts / "127.0.0.2/broken").write_text("1")
     done = cluster.run("down")
     assert done.returncode == 1
@@ -203,7 +204,9 @@ def test_other_machines_need_keys_or_insecure(cluster: Cluster) -> None:
 @pytest.mark.parametrize("without", ["agents=0", "slots=0", "slots=0 max_slots=0"])
 def test_a_head_can_be_without_workers(cluster: Cluster, without: str) -> None:
     cluster.file.write_text(f"localhost {without}\n127.0.0.2\n")
-    head, other = (line for line in cluster.run("up", "--dry-run").stdout.splitlines() if " seamark up " in line)
+    head, other = (
+        line for line in cluster.run("up", "--dry-run", "--insecure").stdout.splitlines() if " seamark up " in line
+    )
     assert f"seamark up --roles lighthouse,coordinator {LASTING}" in head
     assert f"seamark up --roles agent {LASTING}" in other
 
@@ -285,7 +288,7 @@ def test_copied_scripts_use_the_installed_seamark(cluster: Cluster) -> None:
         shutil.copy(script, alone)
 
     def up(path: str) -> subprocess.CompletedProcess[str]:
-        command = [str(alone / "cluster-up.sh"), "--dry-run", "../hostfile"]
+        command = [str(alone / "cluster-up.sh"), "--dry-run", "--insecure", "../hostfile"]
         env = cluster.environment | {"PATH": path}
         return subprocess.run(command, cwd=alone, env=env, capture_output=True, text=True, timeout=30, check=False)
 
@@ -302,7 +305,7 @@ def test_wrong_options_and_an_unreadable_host_file_are_refused(cluster: Cluster)
     assert cluster.run("up", "--insecure", "--keys", "x").returncode == 64
     assert cluster.run("down", "--insecure").returncode == 64
     cluster.file.unlink()
-    assert cluster.run("up").returncode == 78
+    assert cluster.run("up", "--insecure").returncode == 78
     cluster.file.mkdir()
     assert cluster.run("down").stderr == f"cluster-down.sh: {cluster.file} can't be read\n"
 
@@ -318,7 +321,7 @@ def test_hosts_are_started_together_after_the_head_and_counted(cluster: Cluster)
         )
     )
     cluster.file.write_text("\n".join(["localhost", *(f"127.0.1.{number}" for number in range(1, 41))]))
-    done = cluster.run("up")
+    done = cluster.run("up", "--insecure")
     assert done.returncode == 0, done.stderr
     assert done.stdout.splitlines()[-1] == "41 of 41 hosts are up"
     assert len(cluster.up()) == 41
@@ -329,7 +332,7 @@ def test_hosts_are_started_together_after_the_head_and_counted(cluster: Cluster)
 def test_sigterm_during_up_stops_the_hosts_that_were_started(cluster: Cluster) -> None:
     ssh = cluster.file.parent / "bin/ssh"
     ssh.write_text(ssh.read_text().replace('*" up "*)', '*" up "*) [[ $PWD == *localhost ]] || kill -TERM "$UP";'))
-    command = f"UP=$$ exec {SCRIPTS}/cluster-up.sh {cluster.file}"
+    command = f"UP=$$ exec {SCRIPTS}/cluster-up.sh --insecure {cluster.file}"
     done = subprocess.run(["bash", "-c", command], env=cluster.environment, capture_output=True, text=True, timeout=60)
     assert done.returncode == 143, done.stderr
     assert "stopping the daemons that this script started" in done.stdout

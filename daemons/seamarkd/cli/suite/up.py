@@ -47,6 +47,7 @@ from seamarkd.config.loading import chosen_values, configured_keys, load
 from seamarkd.config.running import START_AGAIN, kept_settings, needed_restarts, settings_at_restart, without_saved
 from seamarkd.config.settings import ROLES, USUAL_ROLES, Settings, SettingsError
 from seamarkd.config.shared_suite import no_permission, owner_of
+from seamarkd.config.validation import check_coordinator_access
 from seamarkd.config.web_address import page_at, web_endpoint
 from seamarkd.errors import StateError
 from seamarkd.exit_codes import CONFIGURATION, UNREACHABLE
@@ -134,6 +135,10 @@ def up(
     }
     settings = load(config, os.environ, given)
     roles, agents = _checked_programs(settings)
+    keys = configured_keys(config, os.environ, given)
+    if "coordinator.address" in keys:
+        # Otherwise the address is private, or that of daemons that run already.
+        check_coordinator_access(settings)
     who = suite_access(settings, "you")
     if who.reach == "host":
         click.echo(f"seamark: {who.sentence}: {ADVICE}", err=True)
@@ -144,7 +149,6 @@ def up(
         )
     began = time.monotonic()
     before = settings_at_restart(settings, as_saved=bool(save or boot))
-    keys = configured_keys(config, os.environ, given)
     with installed(chosen_values(config, os.environ, given) if save or boot else None, boot) as service:
         if save or boot:
             # The new file may lack settings of the old one.
