@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import socket
 
-from seamarkd.views.text import user_name
+from seamarkd.common.one_account import user_name
 
 
 def sender() -> str:

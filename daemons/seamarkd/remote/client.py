@@ -23,6 +23,7 @@ from seamark._protocol.keys import Key
 from seamark._protocol.messages import CoordinatorStatus, LighthouseStatus, Message, Refused, StatusRequest
 from seamark._protocol.releases import ReleaseMismatch
 from seamark._protocol.sockets import connect, encrypted, make_socket, receive_with_frame, release_of
+from seamarkd.common.one_account import user_name
 from seamarkd.config.addresses import connectable, on_loopback
 from seamarkd.config.loading import load
 from seamarkd.config.settings import Settings
@@ -30,7 +31,6 @@ from seamarkd.config.shared_suite import no_permission, owner_of
 from seamarkd.remote.errors import RefusedError, UnreachableError
 from seamarkd.remote.key_handshake import KEY_ADVICE, key_refusal
 from seamarkd.remote.zmtp_greeting import security_mechanism
-from seamarkd.views.text import user_name
 
 REPEAT_INTERVAL = 1.0
 """Seconds until a request without an answer is sent again."""

@@ -34,13 +34,14 @@ from seamark._protocol.messages import (
 from seamark._protocol.releases import ReleaseMismatch
 from seamarkd.common.detectors import kind_in_words
 from seamarkd.common.jobs import ENDED, first_line, workers_called
+from seamarkd.common.one_account import user_name
 from seamarkd.config.shared_suite import guest_id
 from seamarkd.exit_codes import FAILED, SUCCEEDED, UNREACHABLE
 from seamarkd.views.activity import activity_of
 from seamarkd.views.checks import counts_line, difference_of
 from seamarkd.views.pace import describe_slowness, has_changed
 from seamarkd.views.protection import warnings
-from seamarkd.views.text import date_and_time, duration, user_name
+from seamarkd.views.text import date_and_time, duration
 
 NO_SUITE = "no cluster and no standalone job runs on this host"
 MEMBERS_SHOWN = 20

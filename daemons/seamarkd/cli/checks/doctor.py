@@ -18,13 +18,14 @@ from seamarkd.cli.checks.check import Check, Level
 from seamarkd.cli.checks.database import database
 from seamarkd.cli.checks.suite_access import suite_access
 from seamarkd.cli.options import UserPath, config_option
+from seamarkd.common.one_account import user_name
 from seamarkd.config.loading import VARIABLES, configured_keys, load
 from seamarkd.config.running import START_AGAIN, kept_settings
 from seamarkd.config.settings import Settings, SettingsError
 from seamarkd.config.shared_suite import owner_of
 from seamarkd.config.slots import find_gpus
 from seamarkd.exit_codes import CONFIGURATION, FAILED, SUCCEEDED
-from seamarkd.views.text import printable, user_name
+from seamarkd.views.text import printable
 
 COLOURS: dict[Level, str] = {"ok": "green", "warning": "yellow", "problem": "red"}
 

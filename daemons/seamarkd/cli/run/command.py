@@ -57,7 +57,7 @@ from seamarkd.cli.run.torchrun_options import (
     torchrun_options,
 )
 from seamarkd.cli.run.workers import MAX_WORKERS, Counted, count_workers, worker_environment
-from seamarkd.common.one_account import serves_one_account
+from seamarkd.common.one_account import serves_one_account, user_name
 from seamarkd.config.addresses import connectable
 from seamarkd.config.default_suite import has_no_suite, never_had_suite, other_owner_of_head
 from seamarkd.config.directories import MAX_JOB_NAME, even_if_full, job_directory, standalone_directory
@@ -69,7 +69,6 @@ from seamarkd.exit_codes import CONFIGURATION
 from seamarkd.remote.client import DaemonClient, first_request
 from seamarkd.remote.errors import CommandError
 from seamarkd.runtime.echo import echo
-from seamarkd.views.text import user_name
 
 if TYPE_CHECKING:
     from seamarkd.cli.run.job_cluster import JobCluster
@@ -334,7 +333,7 @@ def run(
             return follower.run(spec, resume_mode, books, continue_options, host)
 
     if settings is not None:
-        earlier_states.start()
+        earlier_states.start(waits=detach)
         with _connector(settings)() as coordinator:
             return follow(
                 coordinator, _connector(settings), f"{socket.gethostname()}/{given.node_rank or 0}" if common else ""

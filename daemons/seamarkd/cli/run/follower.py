@@ -66,6 +66,7 @@ from seamarkd.cli.sender import sender
 from seamarkd.cli.terminal import can_redraw
 from seamarkd.common import stored_variables
 from seamarkd.common.jobs import ENDED, FAILED_STATES, restarts_of
+from seamarkd.common.one_account import user_name
 from seamarkd.common.worker_exits import exception_in
 from seamarkd.exit_codes import CONFIGURATION, INTERRUPTED, SUCCEEDED, TERMINATED
 from seamarkd.remote.client import DaemonClient, first_request
@@ -73,7 +74,7 @@ from seamarkd.remote.errors import RefusedError, UnreachableError
 from seamarkd.views.activity import ROUTINE, activity_of
 from seamarkd.views.checks import difference_of
 from seamarkd.views.protection import warnings
-from seamarkd.views.text import printable, styled, user_name
+from seamarkd.views.text import printable, styled
 
 if TYPE_CHECKING:
     from rich.live import Live

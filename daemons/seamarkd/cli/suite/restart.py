@@ -19,6 +19,7 @@ from seamarkd.cli.suite.programs import (
     settings_of_running,
 )
 from seamarkd.cli.suite.supervisor import NotRunningError, Program, Supervisor, supervisor_of
+from seamarkd.common.one_account import user_name
 from seamarkd.config.addresses import addresses_of
 from seamarkd.config.loading import configured_keys, load
 from seamarkd.config.running import START_AGAIN, kept_settings
@@ -26,7 +27,6 @@ from seamarkd.config.settings import ROLES, SettingsError
 from seamarkd.config.shared_suite import owner_of
 from seamarkd.remote.addresses import accepts_connections
 from seamarkd.remote.errors import CommandError
-from seamarkd.views.text import user_name
 
 RESTART_TIMEOUT = 15.0
 
