@@ -12,6 +12,7 @@ from seamark._base.environment import (
     FROM_SCRATCH,
     JOB_FILES,
     SEPARATE_STDERR,
+    WHOLE_LOGS,
 )
 from seamark._base.job_settings import JOB_SECRET, MIRROR_INTERFACE
 from seamark._protocol.messages import EarlierJob, JobSpec
@@ -26,7 +27,7 @@ def must_agree(name: str) -> bool:
 
     This applies to Seamark's settings, because the ranks take snapshots and save collectively.
     """
-    return name.startswith("SEAMARK_") and name not in (MIRROR_INTERFACE.name, SEPARATE_STDERR, JOB_FILES)
+    return name.startswith("SEAMARK_") and name not in (MIRROR_INTERFACE.name, SEPARATE_STDERR, WHOLE_LOGS, JOB_FILES)
 
 
 def digest_of_settings(spec: JobSpec) -> str:

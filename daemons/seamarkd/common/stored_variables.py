@@ -21,6 +21,7 @@ DIGEST_BYTES = 2
 OF_OPTIONS = (
     names.VIRTUAL_LOCAL_RANK,
     names.SEPARATE_STDERR,
+    names.WHOLE_LOGS,
     names.RESTARTS_ASKED,
     names.AUTO_RESUME,
     names.REQUIRE_RESUME,

@@ -31,6 +31,7 @@ from seamarkd.config.shared_suite import no_permission, owner_of
 from seamarkd.remote.errors import RefusedError, UnreachableError
 from seamarkd.remote.key_handshake import KEY_ADVICE, key_refusal
 from seamarkd.remote.zmtp_greeting import security_mechanism
+from seamarkd.runtime.echo import echo
 
 REPEAT_INTERVAL = 1.0
 """Seconds until a request without an answer is sent again."""
@@ -120,7 +121,7 @@ class DaemonClient:
         except ProtocolError as error:
             if str(error) not in self._printed:
                 self._printed.add(str(error))
-                click.echo(f"seamark: {error}", err=True)
+                echo(f"seamark: {error}", err=True)
             return None
 
     def _read(self, timeout: float, *others: int | zmq.Socket[Any]) -> Message | None:
@@ -154,7 +155,7 @@ class DaemonClient:
                 notice_at = deadline
                 if why := no_permission(self._address):
                     raise UnreachableError(f"{self._address}: {why}; seamark run --standalone needs no cluster")
-                click.echo(f"waiting for an answer from {self._address}", err=True)
+                echo(f"waiting for an answer from {self._address}", err=True)
             if now >= repeat_at:
                 self._send(make(request))
                 now = time.monotonic()

@@ -41,9 +41,20 @@ def unread_command(home, lines, *options, env=None):
     assert list(map(int, out.split())) == list(range(lines)), err
 
 
-def test_a_standalone_job_keeps_more_than_its_memory_holds(tmp_path, monkeypatch):
+@pytest.fixture
+def own_directories(tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_RUNTIME_DIR", str(tmp_path / "run"))
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+
+
+def test_a_log_that_torchrun_would_write_has_no_limit(tmp_path, own_directories):
+    (tmp_path / "script.py").write_text('print("x" * 100_000_000)')
+    options = ("--standalone", "--preload", "none", "--log-dir", "logs", "--redirects", "3")
+    subprocess.run([*SEAMARK, "run", *options, "script.py"], cwd=tmp_path, timeout=DEADLINE, check=True)
+    assert (tmp_path / "logs/rank_0.log").read_bytes().count(b"x") == 100_000_000
+
+
+def test_a_standalone_job_keeps_more_than_its_memory_holds(tmp_path, own_directories):
     log = tmp_path / "logs/rank_0.log"
     with unread_command(tmp_path, 100_000, "--standalone"):
         wait_for("the last line in the log", lambda: log.read_bytes().endswith(b" 99999\n"))

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 from msgspec import Struct, field
 
 from seamark._base.disk_space import is_out_of_room
+from seamark._base.environment import WHOLE_LOGS
 from seamarkd.agent.actions.keeper_answers import KeeperError, ProcessHandle
 from seamarkd.agent.actions.keeper_client import KeeperClient
 from seamarkd.agent.actions.launched_ranks import LaunchedRanks
@@ -207,7 +208,7 @@ class RunningJobs:
 
     def watch_logs(self, job: str) -> None:
         """Limits the size of the files that the job writes here."""
-        logs = self._running[job].logs.values()
+        logs = [] if WHOLE_LOGS in self._node.spec(job).env else self._running[job].logs.values()
         others = [self.create_log(Path(self._node.spec(job).log_dir) / name) for name in (KEEPER_LOG, STORE_LOG)]
         self._log_watch.watch(job, (*others, *logs, *map(stderr_copy, logs)))
 

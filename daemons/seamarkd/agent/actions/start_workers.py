@@ -217,8 +217,10 @@ class WorkerStarter:
         assert roster is not None
         slot = next(slot for slot in roster.slots if slot.member == order.member)
         path = running.logs[order.incarnation] = self._jobs.create_log(log_path(roster.spec, slot, roster.generation))
-        spool = self._jobs.spools.open(path, slot.rank, roster.generation) if self._jobs.spools else None
-        if roster.generation >= self._log_limits.generations and path.parent.exists():
+        is_whole = names.WHOLE_LOGS in roster.spec.env
+        spools = self._jobs.spools
+        spool = spools.open(path, slot.rank, roster.generation, is_whole=is_whole) if spools else None
+        if not is_whole and roster.generation >= self._log_limits.generations and path.parent.exists():
             remove_outdated(path, self._log_limits.generations)
         self._jobs.watch_logs(order.job)
         task = self._task(roster, slot, order.incarnation)

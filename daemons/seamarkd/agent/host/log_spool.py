@@ -35,6 +35,8 @@ NO_RANK = -1
 """Stands for the rank in the spool of a fork server or a TCPStore."""
 PIECE_BYTES = 1 << 16
 FREED_AT_ONCE = 1 << 18
+LARGEST_BURST = 1 << 30
+"""The bytes that may wait in memory for a log file that has to stay whole."""
 GATHER = 0.01
 """Seconds between two copies, so that a rank that prints all the time does not keep the thread busy."""
 RETRY = 1.0
@@ -70,9 +72,14 @@ class Spool:
     Attributes:
         path: the log file.
         address, stderr_address: the paths at which other processes open the spool and its stderr copy.
+
+    With ``is_whole``, the log file is never shortened.
     """
 
-    def __init__(self, path: Path, rank: int, generation: int, limit: int, *, is_printed: bool) -> None:
+    def __init__(
+        self, path: Path, rank: int, generation: int, limit: int, *, is_printed: bool, is_whole: bool = False
+    ) -> None:
+        self._is_whole = is_whole
         self.path, self.rank, self.generation = path, rank, generation
         self._limit, self._is_printed = limit, is_printed
         self._text, self._stderr = memfd_create("seamark-output"), memfd_create("seamark-stderr")
@@ -154,7 +161,8 @@ class Spool:
         with suppress(OSError):
             if self._file is not None:
                 os.close(self._file)
-                shorten(self.path, self._limit)
+                if not self._is_whole:
+                    shorten(self.path, self._limit)
 
     def _open_file(self) -> int:
         if self._file is None:
@@ -175,7 +183,7 @@ class Spool:
             # The script has opened /dev/stdout for writing, which truncates it.
             self._start = self._copied = self._printed = self._moved = 0
             self._backlog.clear()
-        start = first_needed(size, max(self._copied, self._start), self._limit)
+        start = first_needed(size, max(self._copied, self._start), LARGEST_BURST if self._is_whole else self._limit)
         start = min(start, self._first_unprinted(size) // BLOCK * BLOCK)
         if start >= self._start + FREED_AT_ONCE:
             self._start = start
@@ -223,11 +231,11 @@ class LogSpools:
         """Returns the spool for the log file ``path``, if it has one."""
         return self._spools.get(path)
 
-    def open(self, path: Path, rank: int = NO_RANK, generation: int = 0) -> Spool:
+    def open(self, path: Path, rank: int = NO_RANK, generation: int = 0, *, is_whole: bool = False) -> Spool:
         """Returns the spool for the log file ``path``, and creates it if it is missing."""
         if (spool := self._spools.get(path)) is None:
             is_printed = rank != NO_RANK and self.is_printed(rank)
-            spool = Spool(path, rank, generation, self._limits.max_bytes, is_printed=is_printed)
+            spool = Spool(path, rank, generation, self._limits.max_bytes, is_printed=is_printed, is_whole=is_whole)
             LIBC.inotify_add_watch(self._changes, os.fsencode(spool.address), ctypes.c_uint32(IN_MODIFY))
             self._spools[path] = spool
             # This wakes the thread, which creates the log file.

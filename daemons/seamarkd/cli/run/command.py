@@ -27,6 +27,7 @@ from seamark._base.environment import (
     RESTARTS_ASKED,
     SEPARATE_STDERR,
     VERIFY_SEED,
+    WHOLE_LOGS,
     DrillStage,
 )
 from seamark._base.job_settings import ACCEPT_DIFFERENCE, JOB_SECRET, SECRET
@@ -250,6 +251,8 @@ def run(
         variables[LEAVE_SLOW_HOSTS] = str(leave_slow_hosts)
     if separate:
         variables[SEPARATE_STDERR] = "1"
+    if log_dir and shown.is_redirected:
+        variables[WHOLE_LOGS] = "1"
     if not quiet and sys.stdout is not None and sys.stdout.isatty():
         # As under torchrun, show output even if the script has neither ended the line nor flushed it.
         variables.setdefault("PYTHONUNBUFFERED", "1")

@@ -87,6 +87,11 @@ class ShownRanks(Struct, frozen=True):
         """Whether the options treat the two streams of a rank differently."""
         return any(self.prefix(rank, STDOUT) != self.prefix(rank, STDERR) for rank in range(self.workers))
 
+    @property
+    def is_redirected(self) -> bool:
+        """Whether torchrun would write a stream to a file."""
+        return self.tee != Streams() or self.redirects != Streams()
+
     def includes(self, rank: int) -> bool:
         """Whether anything of this rank is printed."""
         return any(self.prefix(rank, stream) is not None for stream in (STDOUT, STDERR))

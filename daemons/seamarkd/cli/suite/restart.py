@@ -27,6 +27,7 @@ from seamarkd.config.settings import ROLES, SettingsError
 from seamarkd.config.shared_suite import owner_of
 from seamarkd.remote.addresses import accepts_connections
 from seamarkd.remote.errors import CommandError
+from seamarkd.runtime.echo import echo
 
 RESTART_TIMEOUT = 15.0
 
@@ -56,13 +57,13 @@ def restart(role: str, config: Path | None) -> int:
             for program in programs:
                 supervisor.restart(program)
                 new = _wait_for_successor(supervisor, program, addresses_of(settings)[role])
-                click.echo(f"{program.name:<12} pid {program.pid} -> {new.pid}")
+                echo(f"{program.name:<12} pid {program.pid} -> {new.pid}")
         except NotRunningError:
             refuse_other_supervisor(run)
             raise CommandError("no daemon is running: seamark up starts the daemons") from None
     with suppress(SettingsError):  # the cluster was started with --insecure
         if kept := kept_settings(load(config, os.environ, {}), configured_keys(config, os.environ, {})):
-            click.echo(f"seamark: {kept}: {START_AGAIN}", err=True)
+            echo(f"seamark: {kept}: {START_AGAIN}", err=True)
     return 0
 
 

@@ -56,6 +56,7 @@ from seamarkd.remote.client import ask_one
 from seamarkd.remote.errors import CommandError
 from seamarkd.remote.key_handshake import KEY_ADVICE, key_refusal
 from seamarkd.remote.zmtp_greeting import security_mechanism
+from seamarkd.runtime.echo import echo
 from seamarkd.views.text import user_name
 
 UP_TIMEOUT = 60.0
@@ -141,7 +142,7 @@ def up(
         check_coordinator_access(settings)
     who = suite_access(settings, "you")
     if who.reach == "host":
-        click.echo(f"seamark: {who.sentence}: {ADVICE}", err=True)
+        echo(f"seamark: {who.sentence}: {ADVICE}", err=True)
     running = _running(settings) if save or boot else None
     if running and running.coordinator.address != settings.coordinator.address:
         raise CommandError(
@@ -191,9 +192,9 @@ def _say_what_is_not_applied(settings: Settings, keys: set[str], before: Setting
     if before is None or after is None:
         return
     if kept := kept_settings(settings, keys):
-        click.echo(f"seamark: {kept}: {START_AGAIN}", err=True)
+        echo(f"seamark: {kept}: {START_AGAIN}", err=True)
     elif restarts := needed_restarts(before, after):
-        click.echo(f"seamark: {restarts}", err=True)
+        echo(f"seamark: {restarts}", err=True)
 
 
 def _running(settings: Settings) -> Settings | None:
@@ -233,7 +234,7 @@ def _start(
                 _check_unused(settings, roles, agents, run)
                 _start_supervisord(environment)
             else:
-                click.echo(f"{'started by systemd' if by_systemd else 'already running'}: supervisord, pid {pid}")
+                echo(f"{'started by systemd' if by_systemd else 'already running'}: supervisord, pid {pid}")
                 _check_running_daemons(settings, supervisor, roles)
                 missing = _start_missing(supervisor, roles, agents)
                 started = None if by_systemd else missing
@@ -248,7 +249,7 @@ def _start(
                 where = " ".join(addresses[program.group]) or settings.agent.host
                 if program.group == "web":
                     where = page_at(settings.web.address, settings.agent.host)
-                click.echo(f"{program.name:<12} pid {program.pid:<8} {where}")
+                echo(f"{program.name:<12} pid {program.pid:<8} {where}")
     return started
 
 
@@ -270,12 +271,12 @@ def _wait_for_head(settings: Settings, roles: tuple[str, ...], began: float) -> 
         heads = [] if isinstance(status, str) else [head for head in status.heads if head.address in own]
         since = time.monotonic() - began
         if sum(head.leads or (head.waits and head.seen < since) for head in heads) == len(own):
-            click.echo(f"this head {'leads' if any(head.leads for head in heads) else 'is a standby'}")
+            echo(f"this head {'leads' if any(head.leads for head in heads) else 'is a standby'}")
             return
         if time.monotonic() > deadline:
             reasons = [check.text for check in database(settings) if check.level == "problem"]
             reason = next(iter(reasons), status if isinstance(status, str) else "see seamark status")
-            click.echo(f"seamark: this head can't lead yet, and keeps trying: {reason}", err=True)
+            echo(f"seamark: this head can't lead yet, and keeps trying: {reason}", err=True)
             return
         time.sleep(POLL)
 
@@ -325,7 +326,7 @@ def _wait_for_agents(
         check()
         if time.monotonic() > deadline or (isinstance(status, str) and not has_head):
             reason = status if isinstance(status, str) else "see seamark status"
-            click.echo(f"seamark: {listed(sorted(missing))} did not reach the coordinator yet: {reason}", err=True)
+            echo(f"seamark: {listed(sorted(missing))} did not reach the coordinator yet: {reason}", err=True)
             return
         time.sleep(POLL)
 
@@ -476,7 +477,8 @@ def _wait_for_page(supervisor: Supervisor, settings: Settings) -> list[Program]:
         if listens_on(program.pid, port):
             return [program]
         if program.ended or len(pids) > MAX_RESTARTS or time.monotonic() > deadline:
-            click.echo(f"seamark: the cluster runs without its web page: {failure_of(program, UP_TIMEOUT)}", err=True)
+            text = f"seamark: the cluster runs without its web page: {failure_of(program, UP_TIMEOUT)}"
+            echo(*text.split("\n"), err=True)
             return []
         time.sleep(POLL)
 
