@@ -47,7 +47,7 @@ def test_no_secret_is_stored_or_printed_and_the_job_resumes_with_a_renewed_one(p
         machine.wait(lambda: len(set(re.findall(r"STEP \d+ of (\d+)\n", machine.text))) == 2)
         machine.train(7)
         machine.preempt()
-        assert "--judge <hidden> --hub-token=<hidden> --login-file /" in machine.text
+        assert "to resume, run the job's command again" in machine.text
         assert files_with_secrets(machine.home) == own_file
 
     step = saved_steps(location)[-1].step

@@ -11,6 +11,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
 import torch
+from msgspec.structs import replace
 from torch import nn
 from torch.utils.data import Dataset
 
@@ -122,7 +123,8 @@ class Experiment:
             is_mentioned=script.sources.has_word,
             is_edited=script.edits.is_new and saved.ranks == self.fingerprint.ranks,
         )
-        return judge(saved, self.fingerprint, data)
+        # The job that has saved a setting may not have known it for a secret.
+        return judge(replace(saved, built=_without_secrets(saved.built)), self.fingerprint, data)
 
     def _is_output(self, path: str) -> bool:
         """Whether the run has written a file, or has made the folder that holds it."""
@@ -159,9 +161,8 @@ def _start_before(events: list[Event], number: int, saved_at: float) -> Training
 
 
 def _without_secrets(built: Mapping[str, str]) -> dict[str, str]:
-    """Replaces each setting that has a secret with a checksum, which stays the same if only the secret is renewed."""
-    referred = {name: SECRETS.referred(text) for name, text in built.items()}
-    return {name: text if text == built[name] else f"#{names.checksum(text)}" for name, text in referred.items()}
+    """Replaces each setting that has a possible secret with its checksum."""
+    return {name: text if SECRETS.masked(text) == text else f"#{names.checksum(text)}" for name, text in built.items()}
 
 
 def _with_seed_or_draws(built: Mapping[str, str], sources: Sources) -> dict[str, str]:

@@ -52,4 +52,7 @@ def reveals_secret(content: bytes, values: Iterable[str]) -> bool:
     """Whether the content of a file is small, and has a private key or one of the secret ``values``."""
     if len(content) > LARGEST_TEXT:
         return False
+    if b"\0" in content:
+        # A password that is a word may also be in a vocabulary or a checkpoint.
+        values = (value for value in values if not is_plain(value))
     return bool(PRIVATE_KEY.search(content)) or any(os.fsencode(value) in content for value in values)

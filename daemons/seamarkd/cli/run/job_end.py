@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from seamark._base.secret_values import HIDDEN
 from seamark._base.shell import seamark_command
 from seamark._protocol import messages
 from seamark._protocol.messages import JobStatus, Note
@@ -122,7 +123,7 @@ def _how_to_resume(status: JobStatus, note: Note, command: Command | None, *, is
     if is_watcher:
         line = seamark_command("resume", status.job)
     return [
-        f"{advice}, run: {line}" if line else f"{advice}, run the job's command again",
+        f"{advice}, run: {line}" if line and HIDDEN not in line else f"{advice}, run the job's command again",
         *(f"leave out {flag}, which would delete that state" for flag in left_out),
         *[each.text for each in status.coded_notes if each.code == messages.FOR_NEXT_JOB][:1],
     ]

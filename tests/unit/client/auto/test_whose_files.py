@@ -229,9 +229,9 @@ def test_the_values_that_count_as_secrets():
 
 
 def test_pickled_arguments_with_a_secret_stay_behind(machine):
-    job = machine("a", secrets=["hf_made_up"])
-    job.write("training_args.bin", b"PK\0\0hub_token\x8c\nhf_made_up")
-    job.write("last.pt")
+    job = machine("a", secrets=["hf_madeUp1x2", "swordfish"])
+    job.write("training_args.bin", b"PK\0\0hub_token\x8c\nhf_madeUp1x2")
+    job.write("last.pt", b"PK\0\0classes: salmon swordfish")
     job.checkpoint(1)
     assert stored(job) == ["last.pt"]
 
