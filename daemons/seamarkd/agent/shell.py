@@ -167,7 +167,7 @@ class AgentShell:
             stdin=stdin,
             predecessor=predecessor,
         )
-        self._code = CodeChecks(parts, records.code, sockets.send_to_coordinator)
+        self._code = CodeChecks(parts, records, sockets.send_to_coordinator)
         self._workers = WorkerStarter(
             parts,
             keepers,

@@ -248,6 +248,7 @@ class StopWorkers(Message, frozen=True):
     ``interrupt``: the user has pressed Ctrl-C, so the workers get SIGINT instead of SIGTERM.
     ``kill``: the user does not wait for the workers any longer. This also ends a grace period that has begun.
     ``goes_on``: the job continues on other nodes, so a state that was handed over to them needs no checkpoint here.
+    ``returns``: the job goes back into the queue, so the node keeps its copies of the user's files.
     """
 
     type_id = 58
@@ -265,6 +266,7 @@ class StopWorkers(Message, frozen=True):
     interrupt: bool = False
     kill: bool = False
     goes_on: bool = False
+    returns: bool = False
 
 
 class WorkersStopped(Message, frozen=True):

@@ -1,15 +1,15 @@
-"""Reports which of the user's source files this node's jobs run, so that the coordinator can warn about changes."""
+"""The user's files that this node's jobs run. The coordinator hears of changes, and their copies outlast a pause."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from pathlib import Path
 
 from seamark._base.source_files import read_log
-from seamark._protocol.messages import JobCode, Join, Message, Welcome, WorkerExited
+from seamark._protocol.messages import JobCode, Join, Message, Roster, StopWorkers, Welcome, WorkerExited
 from seamarkd.agent.actions.running_jobs import AgentContext
-from seamarkd.agent.keeper.server.job_code import SOURCES
+from seamarkd.agent.host.state_directory import JobRecords
+from seamarkd.agent.keeper.server.job_code import KEPT, SOURCES
 
 LOOK_INTERVAL = 1.0
 FIRST_LOOK = 0.05
@@ -21,24 +21,31 @@ class CodeChecks:
 
     Args:
         context: the agent's shared state.
-        directory: where a job's workers log the files that they load.
+        records: has the directory in which a job's workers log and copy the files that they load.
         tell: sends a message to the coordinator.
     """
 
-    def __init__(
-        self, context: AgentContext, directory: Callable[[str], Path], tell: Callable[[Message], None]
-    ) -> None:
+    def __init__(self, context: AgentContext, records: JobRecords, tell: Callable[[Message], None]) -> None:
         self._node = context.core.node
         self._jobs = context.jobs
-        self._directory = directory
+        self._records = records
         self._tell = tell
 
     def on_coordinator_message(self, message: Message) -> None:
-        """Reports all files again after a ``Welcome``, because the coordinator keeps them only in memory."""
-        if isinstance(message, Welcome):
-            for name, running in self._jobs.items():
-                running.sources_size = 0
-                self.look(name)
+        """Reports all files again to a new coordinator, and keeps the copies of a job that will return."""
+        match message:
+            case Welcome():
+                for name, running in self._jobs.items():
+                    running.sources_size = 0
+                    self.look(name)
+            case StopWorkers(job=name, returns=True):
+                job = self._node.jobs.get(name)
+                if job is not None and job.roster is not None:
+                    self._records.set_aside(name, job.roster.submission, self._records.code(name) / KEPT)
+            case StopWorkers(job=name, final=True):
+                self._records.drop_aside(name)
+            case Roster(job=name):
+                self._records.take_back(name, message.submission, self._records.code(name) / KEPT)
 
     def before_sending(self, message: Message) -> None:
         """Checks a job's files, so that the user hears of a change before the affected rank joins a quorum."""
@@ -61,7 +68,7 @@ class CodeChecks:
         running = self._jobs.get(name)
         if job is None or job.roster is None or running is None:
             return
-        path = self._directory(name) / SOURCES
+        path = self._records.code(name) / SOURCES
         try:
             if path.stat().st_size == running.sources_size:
                 return

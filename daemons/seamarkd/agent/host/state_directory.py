@@ -37,6 +37,7 @@ log = logging.getLogger(__name__)
 
 UNFINISHED = ".tmp"
 CODE = ".code"
+ASIDE = ".paused"
 
 
 class JobRecord(Struct):
@@ -105,6 +106,38 @@ class JobRecords:
     def code(self, job: str) -> Path:
         """The directory with the job's copy of Seamark (``keeper/server/job_code.py``)."""
         return self._path(job).with_suffix(CODE)
+
+    def set_aside(self, job: str, submission: str, sources: Path) -> None:
+        """Lets the directory ``sources``, which has a job's copies of the user's files, outlast the job's stop."""
+        aside = self._aside(job, submission)
+        try:
+            if sources.is_dir() and not sources.is_symlink():
+                self.drop_aside(job)
+                private(aside.parent)
+                sources.rename(aside)
+                # The ranks may still read there.
+                sources.symlink_to(aside)
+        except OSError as error:
+            log.error("job %s: can't keep its source files: %s", job, error)
+
+    def take_back(self, job: str, submission: str, sources: Path) -> None:
+        """Undoes `set_aside` for a job that starts here again."""
+        aside = self._aside(job, submission)
+        try:
+            if aside.is_dir():
+                private(sources.parent)
+                aside.rename(sources)
+                aside.parent.rmdir()
+        except OSError as error:
+            log.error("job %s: can't take its source files back: %s", job, error)
+
+    def drop_aside(self, job: str) -> None:
+        """Removes what was set aside for any job of this name."""
+        if (directory := self._path(job).with_suffix(ASIDE)).exists():
+            _remove_code(directory)
+
+    def _aside(self, job: str, submission: str) -> Path:
+        return self._path(job).with_suffix(ASIDE) / f"of-{quote(submission, safe='')}"
 
     def error_file(self, job: str, incarnation: str) -> Path:
         """The file to which a worker may write the exception that ends it."""

@@ -477,6 +477,7 @@ class Lifecycle:
             abort=abort,
             hangs=job.restart.hangs,
             succeeded=job.ending.outcome == "SUCCEEDED",
+            returns=ends and job.ending.outcome == "PENDING",
         )
 
     def workers_stopped(self, now: float, route: bytes, report: WorkersStopped) -> list[Effect]:
