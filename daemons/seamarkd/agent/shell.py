@@ -34,6 +34,7 @@ from seamarkd.agent.actions.stop import Stopper
 from seamarkd.agent.actions.warm_spares import WarmSpares
 from seamarkd.agent.health import HealthChecks
 from seamarkd.agent.host.availability import Availability
+from seamarkd.agent.host.held_gpus import watch_gpus
 from seamarkd.agent.host.leftovers import Leftovers
 from seamarkd.agent.host.log_limits import LogLimits, LogWatch
 from seamarkd.agent.host.log_spool import LogSpools
@@ -209,6 +210,8 @@ class AgentShell:
         self._sockets.repeat(self._jobs.directories.look)
         if self._availability.has_checks:
             self._tasks.spawn(self._availability.check())
+        if self._gpus is not None and self._gpus.names:
+            self._tasks.spawn(watch_gpus(self.core.node, self._gpus.names, self._perform))
 
     def _check_master(self) -> float:
         self._perform(self.core.waiting.check_master(time.monotonic()))

@@ -419,7 +419,8 @@ def _gpus(coordinator: CoordinatorStatus) -> list[GpuRow]:
         row.gpus.append(use.gpu)
         row.ranks.append(use.rank)
     free = [GpuRow(node.node, node.free_gpus, "", []) for node in coordinator.nodes if node.free_gpus]
-    return sorted([*used.values(), *free], key=lambda row: row.node)
+    held = [GpuRow(node.node, node.held_gpus, "(other programs)", []) for node in coordinator.nodes if node.held_gpus]
+    return sorted([*used.values(), *held, *free], key=lambda row: row.node)
 
 
 def _jobs(report: Report, coordinator: CoordinatorStatus, waiting: Mapping[str, str]) -> None:

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager
+from pathlib import Path
 
 import psutil
 import pytest
@@ -93,6 +95,27 @@ def test_a_job_keeps_its_own_choice_and_jobs_that_share_a_gpu_are_told(node: Sui
             wait_for("the note of seamark run", lambda: f"note: {note}" in third.text())
             assert f"job late: {note}" in node.command("status", code=None)
         wait_for("the end of the notes", lambda: not node.status()["notes"])
+
+
+def test_a_job_avoids_the_gpu_of_another_program(tmp_path: Path) -> None:
+    """``nvidia-smi`` is a mock that prints a file."""
+    programs = tmp_path / "programs"
+    programs.write_text(f"{A}, 30000\n{B}, 300\n")
+    (tmp_path / "nvidia-smi").write_text(f"#!/bin/sh\ncat {programs}\n")
+    (tmp_path / "nvidia-smi").chmod(0o755)
+    env = {VARIABLE: ",".join(NAMES), "PATH": f"{tmp_path}:{os.environ['PATH']}"}
+    with suite(tmp_path / "suite", agents=1, slots=4, env=env) as made:
+
+        def held() -> list[str]:
+            return made.status()["coordinator"]["nodes"][0]["held_gpus"]
+
+        wait_for("the held GPU", lambda: held() == [A])
+        with job(made, "beside") as run:
+            assert seen(run) == [(B, C, A, D)] * 2
+            programs.write_text(f"{B}, 30000\n{C}, 30000\n{D}, 30000\n")
+            wait_for("the other program to move", lambda: held() == [D])
+            programs.write_text(f"{D}, 30000\n")
+        assert held() == [D]
 
 
 def test_a_replacement_has_the_same_gpu_whatever_was_restarted(node: Suite) -> None:

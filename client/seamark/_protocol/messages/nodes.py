@@ -22,6 +22,8 @@ class NodeGpus(Part, frozen=True):
     """Numbers, UUIDs or names of MIG devices, as in CUDA_VISIBLE_DEVICES. Empty if the agent's variable hides all."""
     variables: list[Short]
     """The environment variables by which a job can name GPUs on this node. The first one that is set counts."""
+    held: list[str] = []
+    """The entries of ``names`` on which other programs compute."""
 
 
 class NodeHello(Message, frozen=True):

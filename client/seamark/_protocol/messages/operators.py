@@ -370,7 +370,9 @@ class NodeStatus(Part, frozen=True):
     gpus: list[str] = []
     """The GPUs that its agent has for jobs."""
     free_gpus: list[str] = []
-    """The entries of ``gpus`` that are not assigned to a rank."""
+    """The entries of ``gpus`` that no rank and no other program has."""
+    held_gpus: list[str] = []
+    """The entries of ``gpus`` that only other programs have."""
     problems: list[Text] = []
     """What is wrong on the node at this moment. Unlike ``unhealthy``, this does not keep jobs away."""
     host: Short = ""

@@ -249,6 +249,8 @@ class AgentSockets:
             return
         node = self._core.node
         hello = replace(self._hello, draining=node.draining, unhealthy=node.unhealthy, told_jobs=told_jobs)
+        if hello.gpus is not None:
+            hello = replace(hello, gpus=replace(hello.gpus, held=node.held_gpus))
         daemon.send(hello)
 
     # --- receiving -----------------------------------------------------------------------------------------

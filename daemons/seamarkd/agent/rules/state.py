@@ -108,6 +108,8 @@ class Node:
         """While the node drains: the jobs whose workers have not been asked to end yet."""
         self.unhealthy = ""
         """Which health check failed; empty while the node may get new jobs."""
+        self.held_gpus: list[str] = []
+        """The GPUs on which other programs compute."""
         self._has_checks = False
         self._problems: dict[str, str] = {}
 

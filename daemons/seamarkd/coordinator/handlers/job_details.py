@@ -68,7 +68,9 @@ def in_use(cluster: Cluster, job: Job, free: Mapping[str, int]) -> str:
         return ""
     users = listed(f"{holder.job} ({holder.slots})" for holder in _holders(cluster, job, lacks))
     count = sum(lacks.values())
-    return f"lacks {counted(count, 'slot')} on {listed(lacks)}" + (f", used by {users}" if users else "")
+    sentence = f"lacks {counted(count, 'slot')} on {listed(lacks)}" + (f", used by {users}" if users else "")
+    held = [f"GPU {gpu} of {node}" for node in cluster.nodes for gpu in cluster.held_gpus(job, node)]
+    return f"{sentence}; other programs hold {listed(held)}" if held else sentence
 
 
 def out_of_use(cluster: Cluster, job: Job, lost: Mapping[str, int]) -> dict[str, str]:

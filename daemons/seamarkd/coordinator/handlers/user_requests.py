@@ -285,6 +285,8 @@ class UserRequests:
 
 def _node_status(now: float, name: str, node: Node, used: int, gpus: GpuUses) -> NodeStatus:
     names = node.gpus.names if node.gpus else []
+    unassigned = [gpu for gpu in names if not gpus.jobs(name, gpu)]
+    held = node.gpus.held if node.gpus else []
     return NodeStatus(
         node=name,
         slots=node.slots,
@@ -295,7 +297,8 @@ def _node_status(now: float, name: str, node: Node, used: int, gpus: GpuUses) ->
         refused_ago={reason: max(0.0, now - at) for reason, at in node.refused_at.items()},
         software=node.software,
         gpus=names,
-        free_gpus=[gpu for gpu in names if not gpus.jobs(name, gpu)],
+        free_gpus=[gpu for gpu in unassigned if gpu not in held],
+        held_gpus=[gpu for gpu in unassigned if gpu in held],
         problems=node.problems,
         host=host_of(node.address),
     )

@@ -37,10 +37,11 @@ from seamarkd.coordinator.model.effects import Effect, NotifyFollowers, ToLighth
 from seamarkd.coordinator.model.failures.drill import with_stage
 from seamarkd.coordinator.model.failures.interruptions import as_drill
 from seamarkd.coordinator.model.failures.outcomes import decisions
-from seamarkd.coordinator.model.jobs.job import Job, slot_index, slots_by_node
+from seamarkd.coordinator.model.jobs.job import Job, demand, slot_index, slots_by_node
 from seamarkd.coordinator.model.nodes.expected_hosts import ExpectedHosts
 from seamarkd.coordinator.model.nodes.links import Link
 from seamarkd.coordinator.model.nodes.node_states import NO_FAULTS
+from seamarkd.coordinator.model.nodes.placement import beside_other_programs, leaves_the_choice
 from seamarkd.coordinator.model.nodes.quarantine import Trial
 from seamarkd.coordinator.model.training.accounting import is_fault
 from seamarkd.metrics.reading import Histogram
@@ -263,14 +264,28 @@ class Cluster:
         A command that starts its own ranks may use any GPU, so it shares no node with another job.
         A paused job gets only the nodes that it has left, unless one of them is out of use.
         """
-        found = self._free_on_usable_nodes(now, job)
-        if job.places.pause is not None and (left := job.places.pause.nodes):
-            kept = {node: found[node] for node in left if node in found}
-            if len(kept) == len(left):
-                return kept
-            # The missing node may not have found this coordinator yet.
-            return kept | found if now >= self.settles_at else {}
-        return found
+        found = self._after_pause(now, job, self._free_on_usable_nodes(now, job))
+        held = {node: len(gpus) for node in found if (gpus := self.held_gpus(job, node))}
+        if not held:
+            return found
+        sizes = {node: self.nodes[node].slots for node in found}
+        return beside_other_programs(demand(job, found), found, sizes, held)
+
+    def held_gpus(self, job: Job, node: str) -> list[str]:
+        """The GPUs of a node that the job should leave to other programs; none if it runs there, or names its own."""
+        gpus = self.nodes[node].gpus
+        if gpus is None or not gpus.held or node in slots_by_node(job) or not leaves_the_choice(job.spec.env, gpus):
+            return []
+        return gpus.held
+
+    def _after_pause(self, now: float, job: Job, free: dict[str, int]) -> dict[str, int]:
+        if job.places.pause is None or not job.places.pause.nodes:
+            return free
+        kept = {node: free[node] for node in job.places.pause.nodes if node in free}
+        if len(kept) == len(job.places.pause.nodes):
+            return kept
+        # The missing node may not have found this coordinator yet.
+        return kept | free if now >= self.settles_at else {}
 
     def _free_on_usable_nodes(self, now: float, job: Job) -> dict[str, int]:
         taken = self.used_slots(without=job)

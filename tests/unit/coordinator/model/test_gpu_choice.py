@@ -27,7 +27,8 @@ from seamarkd.config.slots import AMD_VARIABLES, CUDA_VARIABLE
 from seamarkd.coordinator.core import Coordinator
 from seamarkd.coordinator.model.jobs.record import JobRecord, record
 from seamarkd.coordinator.model.jobs.status import status
-from seamarkd.coordinator.model.nodes.gpus import CURE, choose, leaves_the_choice
+from seamarkd.coordinator.model.nodes.gpus import CURE, choose
+from seamarkd.coordinator.model.nodes.placement import leaves_the_choice
 from support import copied_jobs
 from support.job_specs import job_spec
 from support.restored_head import Head, sent
@@ -81,9 +82,9 @@ class Suite:
         self.core = Coordinator(1)
         self.core.restore(0.0, [(stored, []) for stored in records])
 
-    def node(self, name: str, gpus: str | None, *, user: str = "", software: str = "seamark", slots: int = 8) -> None:
-        known = NodeGpus(list(gpus), [CUDA_VARIABLE]) if gpus is not None else None
-        self.core.handle(0.0, name.encode(), NodeHello(name, "i", "tcp://h:1", slots, software, gpus=known), user)
+    def node(self, name: str, gpus: str | None, *, user: str = "", slots: int = 8, held: str = "") -> None:
+        known = NodeGpus(list(gpus), [CUDA_VARIABLE], list(held)) if gpus is not None else None
+        self.core.handle(0.0, name.encode(), NodeHello(name, "i", "tcp://h:1", slots, "seamark", gpus=known), user)
 
     def run(self, name: str, ranks: int, *, user: str = "", **changes: Any) -> list[Roster]:
         """Starts a job, and returns the rosters that its nodes get."""
@@ -156,6 +157,30 @@ def test_jobs_that_share_a_gpu_are_told_so_for_as_long_as_they_do() -> None:
     suite.cancel("x")
     suite.core.tick(0.0)
     assert suite.notice("y") == ""
+
+
+def test_jobs_avoid_the_gpus_of_other_programs_and_wait_for_free_ones() -> None:
+    suite = Suite()
+    suite.node("a", "01", slots=2, held="0")
+    suite.node("b", "01", slots=2)
+    suite.run("x", 2)
+    suite.run("y", 1)
+    suite.run("z", 1)
+    assert [suite.gpus(name) for name in "xyz"] == ["b0 b1", "a1", ""]
+    assert suite.core.jobs["z"].texts.sentence.endswith("other programs hold GPU 0 of a")
+    assert "a 0 (other programs)" in " ".join(drawn(suite.core.status(0.0, 1), lighthouse()).split())
+    suite.node("a", "01", slots=2)
+    assert suite.gpus("z") == "a0"
+
+
+@pytest.mark.parametrize(("ranks", "env", "gpus"), [(2, {}, "a0 a1"), (1, {CUDA_VARIABLE: "0"}, "a0")])
+def test_a_job_runs_beside_another_program_if_it_needs_or_names_that_gpu(
+    ranks: int, env: dict[str, str], gpus: str
+) -> None:
+    suite = Suite()
+    suite.node("a", "01", slots=2, held="0")
+    suite.run("x", ranks, env=env)
+    assert suite.gpus("x") == gpus
 
 
 def test_a_restart_of_all_ranks_keeps_the_gpus() -> None:

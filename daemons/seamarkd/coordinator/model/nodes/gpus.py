@@ -16,6 +16,7 @@ from seamarkd.common.jobs import ENDED
 from seamarkd.config.slots import NVIDIA_VARIABLES, is_gpu_name, named_gpus
 from seamarkd.coordinator.model.cluster import Cluster
 from seamarkd.coordinator.model.jobs.job import Job
+from seamarkd.coordinator.model.nodes.placement import leaves_the_choice
 
 CURE = "if a job needs no GPU, run it with an empty CUDA_VISIBLE_DEVICES; see also agent.slots (docs/operate/hosts.md)"
 
@@ -29,19 +30,11 @@ def choose(offered: Sequence[str], count: int, ranks: Mapping[str, int], before:
     Args:
         offered: the node's GPUs.
         count: the job's ranks on the node.
-        ranks: how many ranks of other jobs each GPU has. Those with the fewest are chosen.
+        ranks: how many ranks of other jobs, and other programs, each GPU has. Those with the fewest are chosen.
         before: the GPUs of the job's previous start. They are preferred to others with as many ranks.
     """
     best = sorted(offered, key=lambda gpu: (ranks.get(gpu, 0), gpu not in before))[:count]
     return [gpu for gpu in offered if gpu in best]
-
-
-def leaves_the_choice(env: Mapping[str, str], node: NodeGpus) -> bool:
-    """Whether a job with this environment gets GPUs assigned: it names none, or just repeats the node's list.
-
-    The second happens if ``seamark up`` and ``seamark run`` inherit the variable from the same shell.
-    """
-    return named_gpus(env, node.variables) in (None, node.names)
 
 
 def unassigned(spec: JobSpec, node: NodeGpus | None) -> list[str]:
@@ -113,6 +106,8 @@ def gpus_for(cluster: Cluster, job: Job, name: str, uses: GpuUses) -> list[str] 
     if node is None or not leaves_the_choice(job.spec.env, node):
         return None
     ranks = {gpu: sum(other != job.spec.name for other in uses.jobs(name, gpu)) for gpu in node.names}
+    for gpu in ranks.keys() & node.held:
+        ranks[gpu] += 1
     return choose(node.names, job.spec.nproc_per_node, ranks, job.places.gpus.get(name, []))
 
 

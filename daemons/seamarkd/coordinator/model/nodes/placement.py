@@ -9,9 +9,10 @@ from types import MappingProxyType
 from seamark._base.environment import COMMAND
 from seamark._base.shortening import listed
 from seamark._protocol.codec import MAX_BODY, UnsendableError, encode
-from seamark._protocol.messages import JobSpec, PrepareJob, Slot
+from seamark._protocol.messages import JobSpec, NodeGpus, PrepareJob, Slot
 from seamarkd.common.counts import counted
 from seamarkd.config.directories import MAX_JOB_NAME
+from seamarkd.config.slots import named_gpus
 from seamarkd.coordinator.model.nodes.links import Link, connected, explained
 
 SLOT_BYTES = 130
@@ -65,6 +66,35 @@ def fill(
         if node in free_slots:
             found += [slot for slot in _on_node(spec, group_rank, node, placement) if slot.rank not in have]
     return found
+
+
+def leaves_the_choice(env: Mapping[str, str], node: NodeGpus) -> bool:
+    """Whether a job with this environment gets GPUs assigned: it names none, or just repeats the node's list.
+
+    The second happens if ``seamark up`` and ``seamark run`` inherit the variable from the same shell.
+    """
+    return named_gpus(env, node.variables) in (None, node.names)
+
+
+def beside_other_programs(
+    spec: JobSpec, free_slots: Mapping[str, int], sizes: Mapping[str, int], held: Mapping[str, int]
+) -> dict[str, int]:
+    """Returns the free slots without those whose GPUs other programs hold, unless the job could never run then.
+
+    Args:
+        spec: the job.
+        free_slots: number of free slots by node.
+        sizes: all slots of each node.
+        held: how many GPUs other programs hold, by node.
+    """
+
+    def has_enough(node: str) -> bool:
+        # A command that starts its own ranks may use any GPU.
+        return node not in held or (COMMAND not in spec.env and sizes[node] - held[node] >= spec.nproc_per_node)
+
+    kept = {node: count - held.get(node, 0) for node, count in free_slots.items() if has_enough(node)}
+    is_enough = sum(sizes[node] >= spec.nproc_per_node for node in kept) >= spec.min_nodes
+    return kept if is_enough else dict(free_slots)
 
 
 def _on_node(spec: JobSpec, group_rank: int, node: str, placement: int) -> list[Slot]:
