@@ -143,7 +143,8 @@ class Shard:
         left_out = self.lease.left_out
         skipped = self.skip - {gap.batch for gap in left_out}
         gaps = [(gap.start, gap.stop) for gap in left_out]
-        for span in self._batching.spans(largest, skipped, gaps, self.lease.narrowed):
+        narrowed = [(batch.start, batch.stop) for batch in self.lease.narrowed]
+        for span in self._batching.spans(largest, skipped, gaps, narrowed):
             if self.lost:
                 break
             self.nothing_left = False

@@ -261,7 +261,7 @@ def test_daemons_are_not_stopped_under_jobs_that_nobody_may_end(tmp_path: Path) 
 def test_keys_for_a_suite_that_was_started_without(tmp_path: Path) -> None:
     made = Suite(tmp_path / "s", agents=1, keys=True)
     try:
-        made.command("up", SEAMARK_SECURITY_KEYS="")
+        made.command("up", "--insecure", SEAMARK_SECURITY_KEYS="")
         said = made.command("up", code=78)
         assert "has no keys, but security.keys is set: run seamark down, then seamark up" in said
         made.command("down")

@@ -48,13 +48,20 @@ class LeftOut(Part, frozen=True):
     stop: Count
 
 
+class Narrowed(Part, frozen=True):
+    """The half-open range of a batch that keeps failing, relative to the start of the shard."""
+
+    start: Count
+    stop: Count
+
+
 class ShardLease(Part, frozen=True):
     """The right of one worker process to work on one shard; its id is never used again.
 
     ``progress`` batches are done and durable from earlier leases, and those in ``skip`` are quarantined. ``samples``:
     how many samples of the shard are done, which may end within a batch; 0 if only batches are known. ``resumed_from``:
     the lease under which that was checkpointed. ``left_out``: the samples of the batches in ``skip``, if known.
-    ``narrowed``: half-open ranges of positions whose samples are run one at a time, because their batch has failed.
+    ``narrowed``: the samples that are run one at a time.
     """
 
     dataset: Name
@@ -67,7 +74,7 @@ class ShardLease(Part, frozen=True):
     samples: Count = 0
     resumed_from: Count = 0
     left_out: list[LeftOut] = []
-    narrowed: list[tuple[Count, Count]] = []
+    narrowed: list[Narrowed] = []
 
 
 class ShardRequest(Message, frozen=True):

@@ -136,11 +136,10 @@ def up(
     }
     settings = load(config, os.environ, given)
     roles, agents = _checked_programs(settings)
-    keys = configured_keys(config, os.environ, given)
-    if "coordinator.address" in keys:
-        # Otherwise the address is private, or that of daemons that run already.
-        check_coordinator_access(settings)
     who = suite_access(settings, "you")
+    # Daemons that run already are compared with the settings later, which gives a more exact message.
+    if who.reach == "host" and _running(settings) is None:
+        check_coordinator_access(settings)
     if who.reach == "host":
         echo(f"seamark: {who.sentence}: {ADVICE}", err=True)
     running = _running(settings) if save or boot else None
@@ -150,6 +149,7 @@ def up(
         )
     began = time.monotonic()
     before = settings_at_restart(settings, as_saved=bool(save or boot))
+    keys = configured_keys(config, os.environ, given)
     with installed(chosen_values(config, os.environ, given) if save or boot else None, boot) as service:
         if save or boot:
             # The new file may lack settings of the old one.

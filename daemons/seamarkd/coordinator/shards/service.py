@@ -23,6 +23,7 @@ from seamark._protocol.messages import (
     DatasetStatus,
     FailShard,
     LeaseShard,
+    Narrowed,
     OpenShards,
     ReleaseShard,
     ReportFailure,
@@ -492,5 +493,5 @@ def _lease_message(ledger: Ledger, lease: Lease) -> ShardLease:
         samples=account.samples,
         resumed_from=account.checkpointed_under,
         left_out=account.left_out.copy(),
-        narrowed=list(account.budgets.narrowed),
+        narrowed=[Narrowed(*samples) for samples in account.budgets.narrowed],
     )

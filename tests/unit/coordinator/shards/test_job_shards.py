@@ -16,6 +16,7 @@ from seamark._protocol.messages import (
     FailShard,
     LeaseShard,
     LeftOut,
+    Narrowed,
     OpenShards,
     ReleaseShard,
     ReportFailure,
@@ -542,7 +543,7 @@ def test_a_sample_that_crashes_its_batch_and_then_two_processes_alone_is_skipped
     for number, samples in enumerate([(4, 8), (4, 8), (6, 7), (6, 7)]):
         crashed(made, f"p{number}", *samples)
     lease = made.lease(0)
-    assert (lease.skip, lease.left_out, lease.narrowed) == ([1], [LeftOut(1, 6, 7)], [(4, 8)])
+    assert (lease.skip, lease.left_out, lease.narrowed) == ([1], [LeftOut(1, 6, 7)], [Narrowed(4, 8)])
     (number,) = shuffled(6, 7, 20, 3, 0)
     assert f"left out: shard 0 batch 1 (samples {number})" in made.shards.summary()
     made.restart()
