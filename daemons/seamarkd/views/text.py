@@ -8,15 +8,12 @@ import re
 from datetime import datetime
 from typing import TYPE_CHECKING
 
+from seamark._base.printable import printable as printable
+
 if TYPE_CHECKING:
     from rich.text import Text
 
 COLOUR = re.compile(r"\x1b\[[0-9;:]*m")
-
-
-def printable(text: str) -> str:
-    """The text with escapes in place of control characters, and of characters that can't be encoded."""
-    return "".join(char if char.isprintable() else char.encode("unicode_escape").decode() for char in text)
 
 
 def styled(*parts: str | tuple[str, str]) -> Text:
