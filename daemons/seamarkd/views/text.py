@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import pwd
 import re
 from datetime import datetime
 from typing import TYPE_CHECKING
@@ -24,13 +23,6 @@ def styled(*parts: str | tuple[str, str]) -> Text:
     return Text.assemble(
         *(printable(part) if isinstance(part, str) else (printable(part[0]), part[1]) for part in parts)
     )
-
-
-def user_name(uid: int) -> str:
-    try:
-        return pwd.getpwuid(uid).pw_name
-    except KeyError:
-        return f"user {uid}"
 
 
 def printable_log_line(line: str) -> list[str]:

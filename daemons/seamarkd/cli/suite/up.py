@@ -42,6 +42,7 @@ from seamarkd.cli.suite.supervisor import (
     SupervisorRefusedError,
     supervisor_of,
 )
+from seamarkd.common.one_account import user_name
 from seamarkd.config.addresses import addresses_of, check_database, connectable, own_part
 from seamarkd.config.loading import chosen_values, configured_keys, load
 from seamarkd.config.running import START_AGAIN, kept_settings, needed_restarts, settings_at_restart, without_saved
@@ -57,7 +58,6 @@ from seamarkd.remote.errors import CommandError
 from seamarkd.remote.key_handshake import KEY_ADVICE, key_refusal
 from seamarkd.remote.zmtp_greeting import security_mechanism
 from seamarkd.runtime.echo import echo
-from seamarkd.views.text import user_name
 
 UP_TIMEOUT = 60.0
 """Seconds for the daemons to start. Python reads its modules slowly from a cold disk or a network file system."""
