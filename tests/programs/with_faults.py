@@ -106,7 +106,8 @@ def preempt():
 def backward(*arguments, plain=torch.autograd.backward, **named):
     for moment in ("start", "restore", "backward", "error", "term", "pause"):
         reach(moment)
-    if "HIDDEN_STATE" in os.environ:
+    # A resume under DDP makes empty backward passes, which could happen to bring that generator to its old state.
+    if "HIDDEN_STATE" in os.environ and not sys._getframe(1).f_globals["__name__"].startswith("seamark."):
         # The next dropout gets other random numbers.
         torch.rand(1 + ctypes.CDLL(None).lrand48() % 1000)
     return plain(*arguments, **named)
