@@ -16,7 +16,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from support.checkout import PROGRAMS
+from support.checkout import PROGRAMS, ROOT
 from support.requirements import require
 from support.standalone import wait_for
 
@@ -173,6 +173,13 @@ def booting_hosts(home: Path, *names: str) -> Iterator[BootingHosts]:
         for name in names:
             wait_for(f"the sshd of {name}", lambda name=name: made.call("ssh", name, "true").returncode == 0)
         yield made
+
+
+def bring_up(cluster: BootingHosts, *names: str) -> str:
+    """Runs ``cluster-up.sh`` for these hosts, each with one slot. The first is the head."""
+    hostfile = cluster.home / "hostfile"
+    hostfile.write_text("".join(f"{name} slots=1\n" for name in names))
+    return cluster.run(str(ROOT / "scripts/cluster-up.sh"), "--keys", str(cluster.home / "keys"), str(hostfile))
 
 
 def started(command: list[str], env: dict[str, str] | None = None) -> subprocess.Popen[str]:

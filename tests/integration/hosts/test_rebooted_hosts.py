@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from support.booting_hosts import BootingHosts, booting_hosts
+from support.booting_hosts import BootingHosts, booting_hosts, bring_up
 from support.checkout import ROOT
 from support.standalone import descendants_of, wait_for
 
@@ -40,12 +40,6 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[BootingHosts]:
         assert "3 of 3 hosts are up" in bring_up(made, *NAMES)
         yield made
     assert descendants_of(str(home)) == []
-
-
-def bring_up(cluster: BootingHosts, *names: str) -> str:
-    hostfile = cluster.home / "hostfile"
-    hostfile.write_text("".join(f"{name} slots=1\n" for name in names))
-    return cluster.run(str(SCRIPTS / "cluster-up.sh"), "--keys", str(cluster.home / "keys"), str(hostfile))
 
 
 def whole(cluster: BootingHosts, *names: str) -> bool:
