@@ -9,7 +9,7 @@ from click.testing import CliRunner
 
 from seamark._auto.record import directory, finished, names
 from seamark._auto.sync.lists import ListName, OutputEntry, OutputList, Shelf, digest_of
-from seamarkd.cli.checkpoints import checkpoints
+from seamarkd.cli.main import cli
 from seamarkd.cli.run.kept_files import compile_cache_variables, finished_run, keep_variables, output_variables
 from seamarkd.remote.errors import CommandError
 
@@ -33,7 +33,7 @@ def stored_run(path, *hosts, is_finished=True):
 
 
 def command(*words):
-    result = CliRunner().invoke(checkpoints, list(map(str, words)), standalone_mode=False, catch_exceptions=False)
+    result = CliRunner().invoke(cli, ["checkpoints", *map(str, words)], standalone_mode=False, catch_exceptions=False)
     return result.return_value, result.output
 
 

@@ -9,7 +9,7 @@ import pytest
 from click.testing import CliRunner, Result
 
 from seamark._protocol.keys import AllowList, read
-from seamarkd.cli.keys import keys as keys_group
+from seamarkd.cli.main import cli
 from seamarkd.errors import StateError
 
 
@@ -22,7 +22,7 @@ def directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 def keys(directory: Path, *arguments: str, code: int = 0) -> Result:
-    done = CliRunner().invoke(keys_group, [*arguments, "--keys", str(directory)])
+    done = CliRunner().invoke(cli, ["keys", *arguments, "--keys", str(directory)])
     assert done.exit_code == code, done.output
     return done
 
@@ -50,7 +50,7 @@ def test_init_makes_a_suite_s_keys_once(directory: Path) -> None:
 
 
 def test_keys_are_in_the_state_directory_by_default(directory: Path, tmp_path: Path) -> None:
-    done = CliRunner().invoke(keys_group, ["init"])
+    done = CliRunner().invoke(cli, ["keys", "init"])
     assert done.exit_code == 0
     assert (tmp_path / "state/seamark/keys/daemon.key").exists()
 
@@ -98,16 +98,16 @@ def test_a_wrong_keys_command_is_refused_with_the_reason(directory: Path, argume
 
 
 def test_a_directory_without_the_keys_of_a_suite_or_open_to_others_is_refused(directory: Path) -> None:
-    failed = CliRunner().invoke(keys_group, ["list", "--keys", str(directory)])
+    failed = CliRunner().invoke(cli, ["keys", "list", "--keys", str(directory)])
     assert isinstance(failed.exception, StateError)
     assert "make it with seamark keys init" in str(failed.exception)
     directory.mkdir(mode=0o755)
     for command in (["init"], ["add", "x"], ["list"]):
-        failed = CliRunner().invoke(keys_group, [*command, "--keys", str(directory)])
+        failed = CliRunner().invoke(cli, ["keys", *command, "--keys", str(directory)])
         assert isinstance(failed.exception, StateError)
         assert f"chmod 700 {directory}" in str(failed.exception)
     directory.chmod(0o700)
-    failed = CliRunner().invoke(keys_group, ["add", "x", "--keys", str(directory)])
+    failed = CliRunner().invoke(cli, ["keys", "add", "x", "--keys", str(directory)])
     assert "run seamark keys init first" in str(failed.exception)
     assert list(directory.iterdir()) == []
 
@@ -119,11 +119,11 @@ def test_init_names_the_key_of_the_node_after_this_host(directory: Path, monkeyp
 
 
 def test_help_teaches_a_set_up_of_two_hosts() -> None:
-    text = CliRunner().invoke(keys_group, ["--help"]).output
+    text = CliRunner().invoke(cli, ["keys", "--help"]).output
     for word in ("seamark keys init", "seamark keys add gpu-07", "scp -p", "security", "Exit codes", "78"):
         assert word in text
     for command in ("init", "add", "list", "revoke"):
-        assert "Example" in CliRunner().invoke(keys_group, [command, "--help"]).output
+        assert "Example" in CliRunner().invoke(cli, ["keys", command, "--help"]).output
 
 
 @pytest.mark.parametrize("role", ["operator", "node"])

@@ -13,7 +13,8 @@ from click.testing import CliRunner
 from rich.console import Console
 
 from seamark._protocol.messages import FaultCost, JobTime
-from seamarkd.cli.show.report import from_this_host, report
+from seamarkd.cli.main import cli
+from seamarkd.cli.show.report import from_this_host
 from seamarkd.cli.show.report_output import as_csv, as_csv_text, as_json, as_tables
 from seamarkd.common.json_records import to_json
 from seamarkd.coordinator.storage.sqlite import Database
@@ -90,7 +91,7 @@ def test_since_takes_a_duration_or_a_date() -> None:
     assert beginning("7d", now) == datetime(2026, 3, 1, 12)
     assert beginning("2026-03-01", now) == datetime(2026, 3, 1)
     for text in ("", "7", "yesterday", "7 d"):
-        answer = CliRunner().invoke(report, ["--since", text])
+        answer = CliRunner().invoke(cli, ["report", "--since", text])
         assert answer.exit_code != 0
         assert "write 12h, 7d or 4w, or a date" in answer.output
 
@@ -99,7 +100,7 @@ def test_a_host_without_jobs_is_told_how_to_begin(tmp_path: object) -> None:
     daemons = ("LIGHTHOUSE_ADDRESS", "LIGHTHOUSE_EVENTS", "COORDINATOR_ADDRESS")
     env = {f"SEAMARK_{name}": f"ipc://{tmp_path}/{name}" for name in daemons}
     env |= {"XDG_RUNTIME_DIR": f"{tmp_path}/r", "XDG_STATE_HOME": f"{tmp_path}/s"}
-    answer = CliRunner().invoke(report, [], env=env)
+    answer = CliRunner().invoke(cli, ["report"], env=env)
     assert answer.output.startswith("no job has run since "), answer.output
     assert "seamark run starts one" in answer.output
 
