@@ -136,6 +136,19 @@ def test_a_cancelled_job_is_resumed_with_its_variables_although_none_was_stored(
     assert "nothing to resume" in cluster.command("resume", "again", code=64)
 
 
+def test_a_resume_waits_for_a_job_that_is_still_stopping(cluster, script, tmp_path):
+    script.write_text(f"import signal; signal.signal(signal.SIGTERM, signal.SIG_IGN){SCRIPT}")
+    cluster.command("run", "--detach", "--name", "slow", *PLAIN, str(script), str(tmp_path))
+    wait_for("its start", lambda: starts(tmp_path))
+    cluster.command("cancel", "slow")
+    with subprocess.Popen([*SEAMARK, "resume", "slow"], env=cluster.env, stderr=subprocess.PIPE, text=True) as process:
+        assert process.stderr.readline() == "waiting until job slow has stopped\n"
+        (tmp_path / "finish").touch()
+        assert process.wait(60) == 0, process.stderr.read()
+    finish(cluster, "slow", tmp_path)
+    assert len(starts(tmp_path)) == 2
+
+
 TRAINING = """
 import os, pathlib, sys, time, torch
 

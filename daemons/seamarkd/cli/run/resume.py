@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import secrets
+import time
 from collections.abc import Mapping
 from functools import partial
 from pathlib import Path
@@ -14,7 +15,7 @@ from msgspec.structs import replace
 from seamark._base.environment import AUTO_RESUME, FROM_SCRATCH
 from seamark._base.job_settings import JOB_SECRET
 from seamark._base.shortening import listed
-from seamark._protocol.messages import Submission, SubmissionRequest
+from seamark._protocol.messages import FollowJob, JobStatus, Submission, SubmissionRequest
 from seamarkd.cli.options import config_option
 from seamarkd.cli.run.earlier_states import EarlierStates
 from seamarkd.cli.run.follower import Follower
@@ -25,8 +26,10 @@ from seamarkd.config.directories import job_directory
 from seamarkd.config.loading import load
 from seamarkd.remote.client import ANSWER_TIMEOUT, DaemonClient
 from seamarkd.remote.errors import RefusedError, UnreachableError
+from seamarkd.runtime.echo import echo
 
 NAMES_SHOWN = 20
+POLL_SECONDS = 0.2
 
 
 @click.command()
@@ -82,8 +85,21 @@ def environment_for(
     return env | dict(assigned)
 
 
+def _wait_for_stop(job: str, coordinator: DaemonClient) -> None:
+    """Waits while the job saves and stops, because ``seamark cancel`` returns before that."""
+
+    def is_stopping() -> bool:
+        return coordinator.ask(partial(FollowJob, job=job), JobStatus, ANSWER_TIMEOUT).state == "STOPPING"
+
+    if is_stopping():
+        echo(f"waiting until job {job} has stopped", err=True)
+        while is_stopping():
+            time.sleep(POLL_SECONDS)
+
+
 def _submission_of(job: str, coordinator: DaemonClient) -> Submission:
     try:
+        _wait_for_stop(job, coordinator)
         return coordinator.ask(partial(SubmissionRequest, job=job), Submission, ANSWER_TIMEOUT)
     except (RefusedError, UnreachableError) as error:
         if (job_directory(job) / "manifest.db").exists():
