@@ -1,11 +1,12 @@
 """Detached jobs share three hosts through an urgent job, a lost host and an orderly reboot of the head.
 
-``-rP`` shows how long the urgent job has waited.
+``-rP`` shows when the urgent job has made its first step, and the accounts.
 """
 
 import json
 import os
 import stat
+import time
 
 import pytest
 
@@ -41,6 +42,10 @@ class DetachedJob:
         losses = self.out / "losses-0.csv"
         return len(losses.read_text().splitlines()) if losses.exists() else 0
 
+    def state(self):
+        jobs = json.loads(self._cluster.run("ssh", HEAD, "seamark status --json"))["coordinator"]["jobs"]
+        return next(job["state"] for job in jobs if job["job"] == self.name)
+
     def hurry(self):
         (self.home / "slow").unlink()
 
@@ -67,8 +72,12 @@ def test_each_job_ends_with_the_weights_and_files_of_torchrun(tmp_path_factory):
         wait_until_all_hosts_train(jobs)
 
         urgent = DetachedJob(cluster, "urgent", 2, "--priority 10", is_slow=False)
+        submitted = time.monotonic()
+        wait_for("the urgent job's hosts", lambda: urgent.state() != "PENDING", PATIENCE)
+        print(f"the urgent job has its hosts after {time.monotonic() - submitted:.1f} s")
+        wait_for("the urgent job's first step", urgent.steps, PATIENCE)
+        print(f"it has made its first step after {time.monotonic() - submitted:.1f} s")
         urgent.finish()
-        print(cluster.run("ssh", HEAD, "seamark events urgent"))
         wait_until_all_hosts_train(jobs)
         assert [job.name for job in jobs if job.steps()] == ["job-0", "job-1"]
         report = json.loads(cluster.run("ssh", HEAD, "seamark report --json"))
