@@ -95,8 +95,10 @@ def test_all_hosts_leave_out_a_finished_training(tmp_path):
     trainings = "{0} first > first-$NODE_RANK.log && {0} second stop"
     line = trainings.format(f"{PYTHON} -m torch.distributed.run {place} {SCRIPT}")
     with suite(tmp_path / "suite") as hosts:
+        # Only under a scheduler does SIGTERM to the command stop a job of the cluster.
+        env = hosts.env | {"LSB_JOBID": "1"}
         for code in (143, 0):
-            run = Run(tmp_path, "--nnodes", "2", "--auto-resume", "--", env=hosts.env, **command(tmp_path, line))
+            run = Run(tmp_path, "--nnodes", "2", "--auto-resume", "--", env=env, **command(tmp_path, line))
             try:
                 terminal = finish(run, code)
             finally:

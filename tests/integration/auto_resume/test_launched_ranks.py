@@ -90,8 +90,10 @@ def test_two_hosts_run_the_command_once_each_and_share_it_with_no_other_job(tmp_
     faults, out = "backward:2,update:5,term:7", tmp_path / "job/out"
     more = {"script": "sh", "arguments": ("-c", line), "prefix": with_hooks(out, faults)}
     with suite(tmp_path / "suite") as hosts:
+        # Only under a scheduler does SIGTERM to the command stop a job of the cluster.
+        env = hosts.env | {"LSB_JOBID": "1"}
         for code in (143, 0):
-            run = Run(out.parent, "--nnodes", "2", "--auto-resume", "--", env=hosts.env, **more)
+            run = Run(out.parent, "--nnodes", "2", "--auto-resume", "--", env=env, **more)
             try:
                 (out / "command.pid").write_text(str(run.process.pid))
                 wait_for("a step", (out / "rank_0.jsonl").exists, 300)

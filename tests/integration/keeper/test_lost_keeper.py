@@ -192,7 +192,7 @@ def test_an_agent_without_descriptors_ends_a_job_and_can_run_another_of_its_name
     used = {int(fd) for fd in os.listdir(f"/proc/{agent}/fd")}
     resource.prlimit(agent, resource.RLIMIT_NOFILE, (min(set(range(len(used) + 1)) - used), usual[1]))
     try:
-        run.process.terminate()
+        cluster.command("cancel", run.name)
         run.finish()
         wait_for("the rank's end", lambda: not psutil.pid_exists(pid))
         wait_for("the keeper's end", lambda: not cluster.keepers(run.name))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
@@ -24,7 +25,8 @@ here = pathlib.Path(__file__).parent
 (here / f"up-{os.environ['RANK']}").touch()
 while not (here / "finish").exists():
     time.sleep(0.01)
-print("more than a pipe holds\\n" * 10_000)
+print("more than a pipe holds\\n" * 10_000, flush=True)
+(here / "printed").touch()
 """
 SAVES = """
 import os, pathlib, sys, time
@@ -62,6 +64,12 @@ def sleeping_reader(home: Path) -> tuple[str, Callable[[], None]]:
         with suppress(BlockingIOError):
             while True:
                 os.write(pipe, b"x")
+        threading.Thread(target=end_after_script, daemon=True).start()
+
+    def end_after_script() -> None:
+        # The command waits for its reader, so that no line is lost. The script must not.
+        wait_for("the script's end", (home / "printed").exists)
+        os.close(pipe)
 
     return str(home / "pipe"), fill
 

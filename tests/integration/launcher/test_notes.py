@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from seamarkd.exit_codes import ABORTED, TERMINATED
+from seamarkd.exit_codes import ABORTED, INTERRUPTED, TERMINATED
 from support.standalone import standalone, wait_for
 from support.suite import suite
 
@@ -106,8 +106,8 @@ def test_failing_saves_are_one_note_and_a_problem_until_one_succeeds(tmp_path: P
             assert "job job: saves work again" in one.command("status")
             one.kill("coordinator")
             one.wait_healthy()
-            run.process.send_signal(signal.SIGTERM)
-            assert run.finish() == TERMINATED
+            one.command("cancel", "job")
+            assert run.finish() == INTERRUPTED
             terminal = run.text()
         finally:
             run.close()
