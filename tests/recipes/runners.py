@@ -25,6 +25,8 @@ from support.suite import suite
 
 TIMEOUT = 240
 STOPPED, PREEMPTED, VANISHED = 3, 143, 137
+UNDER_SCHEDULER = {"LSB_JOBID": "1"}
+"""Only under a scheduler does SIGTERM to the command stop a job of a standing cluster."""
 PREFIXES = {
     "cpu": ("env", "CUDA_VISIBLE_DEVICES="),
     "gpu": ("env", "CUDA_VISIBLE_DEVICES=0,1", str(ROOT / "tests/gpu/simulator/run"), "2"),
@@ -123,7 +125,7 @@ class Runners:
         else:
             script = home / "run.sh"
             options += ["--", "bash"]
-        usual = os.environ | self._variables if has_own_daemons else self._cluster.env
+        usual = os.environ | self._variables if has_own_daemons else self._cluster.env | UNDER_SCHEDULER
         more = {"name": f"job-{next(self._numbers)}", "script": script, "quiet": False}
         with ExitStack() as stack:
             terminal = stack.enter_context((home / "terminal").open("a"))
