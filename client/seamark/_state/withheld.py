@@ -20,7 +20,7 @@ from seamark._state.known_losses import note_lost
 from seamark._state.schema import KEYS, PackedState
 
 SECRETS = SecretTexts()
-"""Those of this process."""
+"""The possible secrets of this process."""
 VERBATIM = frozenset(KEYS[field] for field in ("objects", "pretrained", "updated_files", "logger_curves"))
 """The entries that an export reads without the job's environment, and the contents of files."""
 

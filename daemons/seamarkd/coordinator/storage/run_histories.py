@@ -46,7 +46,7 @@ class Entry(Struct):
     """What is recorded of a job.
 
     Attributes:
-        spec: the job's, with the environment that an ended job no longer has.
+        spec: the job's specification with its environment, which the cluster deletes when the job ends.
         sign: the result of `_sign` at the last update, whose time is ``updated_at``.
         due_at: when the coordinator writes the change that it has noticed; infinite if there is none.
     """
