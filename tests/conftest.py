@@ -52,7 +52,7 @@ gc.disable()
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    text = "run only the proofs, at their long sizes, and the property tests, with new examples"
+    text = "run only the long tests, the proofs at their long sizes, and the property tests with new examples"
     parser.addoption("--long", action="store_true", help=text)
 
 
@@ -112,13 +112,18 @@ def pytest_collection_finish() -> None:
     gc.enable()
 
 
+def _is_selected(item: pytest.Item) -> bool:
+    """``--long`` selects the long tests, the proofs and the property tests. Other runs have all but the long tests."""
+    if item.get_closest_marker("long"):
+        return proofs.is_long
+    return not proofs.is_long or bool(item.get_closest_marker("proof")) or is_hypothesis_test(item.obj)
+
+
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """``--long`` selects the proofs and the property tests."""
+    config.hook.pytest_deselected(items=[item for item in items if not _is_selected(item)])
+    items[:] = filter(_is_selected, items)
     if not proofs.is_long:
         return
-    long = {item for item in items if item.get_closest_marker("proof") or is_hypothesis_test(item.obj)}
-    config.hook.pytest_deselected(items=[item for item in items if item not in long])
-    items[:] = [item for item in items if item in long]
     for item in items:
         if not (item.get_closest_marker("timeout") or config.getoption("timeout")):
             item.add_marker(pytest.mark.timeout(LONG_TIMEOUT))
