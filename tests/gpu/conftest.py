@@ -16,6 +16,7 @@ def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "gpus(count): needs so many GPUs; a test without the marker needs one")
     config.addinivalue_line("markers", "simulated: runs only on simulated GPUs")
     config.addinivalue_line("markers", "slow: left out by scripts/first-gpu-run.sh")
+    config.addinivalue_line("markers", "release: one of the few that scripts/test-release.sh has time for")
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:

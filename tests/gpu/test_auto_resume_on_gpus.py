@@ -19,7 +19,7 @@ from support.verifying import verify
 
 pytestmark = [pytest.mark.gpus(2), pytest.mark.timeout(900), pytest.mark.proof]
 
-SHARDED = ["fsdp", "fsdp1"]
+SHARDED = [pytest.param("fsdp", marks=pytest.mark.release), "fsdp1"]
 
 
 @pytest.fixture(autouse=True)

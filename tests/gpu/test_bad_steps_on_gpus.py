@@ -14,6 +14,7 @@ from support.bad_step_jobs import BAD_DATA, train, train_plainly
 from support.proofs import size
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16, torch.float32])
 def test_a_scan_begins_while_the_gpu_is_busy(dtype: torch.dtype) -> None:
     values = {"nan": math.nan, "large": torch.finfo(dtype).max, "inf": math.inf, "-inf": -math.inf}

@@ -56,6 +56,7 @@ def test_mismatched_collectives_are_restarted_beside_a_spinning_thread_and_a_log
     assert job.said(0, "weights") == job.said(1, "weights") != []
 
 
+@pytest.mark.release
 def test_a_rank_that_waits_elsewhere_is_named_while_the_others_wait_for_their_gpus(home):
     job = run_job(home, SCRIPT, "sleeps", options=SHORT)
     assert job.incidents == []

@@ -90,6 +90,7 @@ def under_torchrun(tmp_path_factory: pytest.TempPathFactory) -> str:
     return subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True, timeout=120).stdout.splitlines()[-1]
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("built_on", ["gpu", "cpu"])
 def test_a_state_on_several_devices_travels_and_is_loaded_without_set_device(
     built_on: str, home: Path, under_torchrun: str

@@ -30,6 +30,7 @@ def store() -> dist.TCPStore:
     return dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("end", ["cut", "timeout"])
 def test_the_first_allreduce_does_not_wait_for_a_lost_rank(end: str, store: dist.TCPStore) -> None:
     group = ProcessGroupNCCL(1.0 if end == "timeout" else 600.0)

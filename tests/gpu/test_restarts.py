@@ -27,6 +27,7 @@ train()
 """
 
 
+@pytest.mark.release
 @pytest.mark.simulated
 def test_a_rank_that_starts_cuda_is_neither_interrupted_nor_replaced(home: Path) -> None:
     job = run_job(home, SLOW_DRIVER, options=("--env", "SIMULATED_CUDA_INIT_SECONDS=3"))
@@ -161,6 +162,7 @@ train()
 """
 
 
+@pytest.mark.release
 def test_after_a_hardware_error_one_process_is_replaced_and_no_step_is_lost(home: Path) -> None:
     job = run_job(home, STICKY_ERROR)
     for rank, processes in enumerate((2, 1)):

@@ -39,6 +39,7 @@ TIMEOUT = 240.0 + 30.0 * FAULTS
 SAME_SUMS = {"CUBLAS_WORKSPACE_CONFIG": ":4096:8", "NCCL_ALGO": "Ring", "NCCL_PROTO": "Simple"}
 
 
+@pytest.mark.release
 @pytest.mark.proof
 @pytest.mark.gpus(RANKS)
 @pytest.mark.timeout(2 * TIMEOUT)
@@ -95,12 +96,14 @@ def stopped_side_stream() -> Iterator[None]:
         stream.synchronize()
 
 
+@pytest.mark.release
 def test_gpu_and_processor_compute_the_same_sums(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(checksums, "PIECE_BYTES", 1 << 20)
     on_gpu, on_processor = awkward_tensors("cuda"), awkward_tensors("cpu")
     assert [row_sums(tensor).tolist() for tensor in on_gpu] == [row_sums(tensor).tolist() for tensor in on_processor]
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("kind", ["stable", "changing"])
 def test_a_copy_has_the_bytes_and_checksums_of_its_tensors(kind: str, monkeypatch) -> None:
     monkeypatch.setattr(checksums, "PIECE_BYTES", 1 << 20)
@@ -117,6 +120,7 @@ def test_a_copy_has_the_bytes_and_checksums_of_its_tensors(kind: str, monkeypatc
         assert not matches(data, result.contents[number])
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("stores", [True, False])
 def test_a_copy_finds_the_tensors_with_nan(stores) -> None:
     tensors = [torch.ones(5000, device="cuda") for _ in range(4)]
@@ -159,6 +163,7 @@ def test_a_full_gpu_gives_the_same_snapshot_and_findings(stores, monkeypatch) ->
     assert "too little free memory" in told[0]
 
 
+@pytest.mark.release
 def test_a_training_on_a_gpu_that_is_full_between_its_steps_resumes(tmp_path: Path) -> None:
     def train(steps: int, directory: Path | None) -> list[float]:
         new_process()
@@ -179,6 +184,7 @@ def test_a_training_on_a_gpu_that_is_full_between_its_steps_resumes(tmp_path: Pa
     assert train(7, tmp_path) == train(7, None)
 
 
+@pytest.mark.release
 def test_the_training_goes_on_during_a_copy_and_only_the_update_waits() -> None:
     weight, buffer = torch.ones(5000, device="cuda"), torch.ones(7, device="cuda")
     copier = Copier([weight], [buffer])
@@ -197,6 +203,7 @@ def test_the_training_goes_on_during_a_copy_and_only_the_update_waits() -> None:
     assert [copier.data(number).view(torch.float32).tolist() for number in range(2)] == [[2.0] * 5000, [1.0] * 7]
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     "write", [lambda data: data[4999:].add_(1), torch.neg_, lambda data: data[:4].copy_(data[:4].flip(0))]
 )
@@ -211,6 +218,7 @@ def test_each_write_during_the_copy_is_found(write) -> None:
     assert copy.finish().changed == {1}
 
 
+@pytest.mark.release
 def test_memory_that_the_script_frees_is_not_reused_during_the_copy() -> None:
     weight = torch.ones(5000, device="cuda")
     copier = Copier([weight])
@@ -412,6 +420,7 @@ train(is_tracked=False)
 CHANGES = size([("a swap", 4)], list(itertools.product(["one value", "a swap", "a reset"], [4, 7])))
 
 
+@pytest.mark.release
 @pytest.mark.proof
 @pytest.mark.parametrize(("change", "killed_in"), CHANGES)
 def test_a_change_during_the_copy_gives_the_plain_bits_on_the_same_gpu(change, killed_in, home: Path) -> None:

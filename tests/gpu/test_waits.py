@@ -5,6 +5,7 @@ import pytest
 from support.counted_steps import check_that_steps_only_count
 
 
+@pytest.mark.release
 @pytest.mark.slow
 @pytest.mark.timeout(900)
 def test_a_step_only_counts(home):
