@@ -76,7 +76,8 @@ def test_a_host_whose_ranks_crash_is_left_after_three_faults(
         hosts.wait("a healthy suite", hosts.healthy)
 
 
-@pytest.mark.parametrize("kind", size(["plain"], ["plain", "live", "tracked"]))
+@pytest.mark.long
+@pytest.mark.parametrize("kind", ["plain", "live", "tracked"])
 def test_a_script_that_crashes_on_rank_1_anywhere_leaves_no_node_in_quarantine(
     tmp_path_factory: pytest.TempPathFactory, kind: str
 ) -> None:

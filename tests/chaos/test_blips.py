@@ -26,7 +26,8 @@ pytestmark = [pytest.mark.chaos, pytest.mark.timeout(size(600, 1_800))]
 
 BLIPS = (1, 5, 20)
 """The seconds for which the link is down."""
-BUSY_PROCESSES, BUSY_SECONDS = size((6, 10), (30, 300))
+BUSY_PROCESSES = 30
+BUSY_SECONDS = 300
 SILENT, BACK = "is silent for", "is back; the job continues"
 
 
@@ -95,7 +96,7 @@ def busy_processes(count: int) -> Iterator[None]:
         yield
 
 
-@pytest.mark.proof
+@pytest.mark.long
 @pytest.mark.alone
 @pytest.mark.parametrize("start", [TwoHosts.same_command, TwoHosts.standing_cluster])
 def test_blips_and_busy_processes_cost_no_restart(two_hosts: TwoHosts, start) -> None:
@@ -131,6 +132,7 @@ def test_after_a_blip_a_kill_and_the_loss_of_the_same_host_are_handled(two_hosts
     assert " s, 2 restarts" in master.text
 
 
+@pytest.mark.long
 def test_a_replacement_and_a_stop_end_a_wait_that_has_no_limit(two_hosts: TwoHosts) -> None:
     two_hosts.env["SEAMARK_HOST_TIMEOUT"] = "none"
     master = two_hosts.same_command()

@@ -116,6 +116,7 @@ def test_ranks_leave_a_host_that_cannot_reach_another_one(job: Hosts) -> None:
         assert f"on {left} lost: node {left} can't reach {stayed}" in " ".join(job.command("why", "job").split())
 
 
+@pytest.mark.long
 def test_the_store_leaves_a_host_that_reaches_no_other_one(job: Hosts) -> None:
     """The first rank's host has the TCPStore."""
     first, second = (line["node"] for line in said(job))
@@ -126,6 +127,7 @@ def test_the_store_leaves_a_host_that_reaches_no_other_one(job: Hosts) -> None:
     assert {line["node"] for line in said(job)} == {second, spare}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("job", ["plain"], indirect=True)
 def test_a_plain_job_starts_again_on_a_spare_host(job: Hosts) -> None:
     first, second = (line["node"] for line in said(job))

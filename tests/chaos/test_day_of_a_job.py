@@ -23,7 +23,7 @@ from support.checkout import PROGRAMS
 from support.standalone import descendants_of
 from support.training_hosts import hosts_of
 
-pytestmark = [pytest.mark.chaos, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.long, pytest.mark.chaos, pytest.mark.timeout(900)]
 
 SCRIPT = PROGRAMS / "logged_steps.py"
 PAGE, METRICS = 29720, 29714

@@ -7,7 +7,6 @@ standby answered.
 from __future__ import annotations
 
 import json
-import math
 import random
 import statistics
 import time
@@ -21,15 +20,15 @@ import pytest
 from harness.network import Network, NoNamespaces
 from support.heads import HOSTS, Heads, Job, Watch, heads
 from support.machines import Machine, can_have_machines, wait
-from support.proofs import SEED, size
+from support.proofs import SEED
 from support.standalone import wait_for
 
 # A thread of the test routes the packets. Beside other tests it falls behind, so that leases end and nodes are lost.
-pytestmark = [pytest.mark.chaos, pytest.mark.proof, pytest.mark.alone]
+pytestmark = [pytest.mark.long, pytest.mark.chaos, pytest.mark.alone]
 
-LOSSES = size(1, 50)
+LOSSES = 50
 MEDIAN = 3.0
-"""Seconds until the standby answers. Only the long form has enough losses for a median."""
+"""Seconds until the standby answers."""
 MOMENTS = ("calm", "fault", "submission", "completion")
 WAYS = {"both ways": (True, True), "from it": (True, False), "to it": (False, True)}
 """By name: whether what the head sends is lost, and whether what it should hear is."""
@@ -208,16 +207,15 @@ def test_heads_are_lost_at_random_moments(work: Work) -> None:
     work.end()
     median = statistics.median(times)
     print(f"{LOSSES} lost heads: the standby answered after {median:.2f} s (median), at most {max(times):.2f} s")
-    assert median < size(math.inf, MEDIAN)
+    assert median < MEDIAN
 
 
 @pytest.mark.timeout(900)
 def test_heads_are_cut_off(work: Work) -> None:
-    ways = size(["both ways"], list(WAYS))
-    times = [cut_a_head(work, peer, way) for peer in ("database", "nodes") for way in ways]
-    for way in ways:
+    times = [cut_a_head(work, peer, way) for peer in ("database", "nodes") for way in WAYS]
+    for way in WAYS:
         cut_a_node(work, way)
     work.end()
     median = statistics.median(times)
     print(f"{len(times)} cuts: the standby answered after {median:.2f} s (median), at most {max(times):.2f} s")
-    assert median < size(math.inf, MEDIAN)
+    assert median < MEDIAN

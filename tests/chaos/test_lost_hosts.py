@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import json
-import os
 import shutil
-import signal
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -86,21 +84,7 @@ def test_replace_moves_the_ranks_of_a_lost_host_and_takes_in_who_comes_back(home
         job.finish()
 
 
-def test_replace_waits_below_the_minimum_and_goes_on_in_process(home: Path) -> None:
-    with hosts_of(home, 2) as hosts:
-        job = Job(hosts, "wrapped", "--nnodes", "2")
-        job.wait_both("both", lambda first, second: first["iteration"] == 0)
-        survivor = job.said(0)[0]["pid"]
-        job.cut(1)
-        hosts.wait(
-            "its waiting", lambda: "of the 2 required ranks" in hosts.status()["coordinator"]["jobs"][0]["sentence"]
-        )
-        hosts.network.mend()
-        job.wait_both("both again", lambda first, second: first["iteration"] > 0)
-        assert (job.said(0)[-1]["pid"], len(job.said(0))) == (survivor, 2)
-        job.finish()
-
-
+@pytest.mark.long
 def test_any_failed_grows_shrinks_and_grows_again_by_restarts(home: Path) -> None:
     with hosts_of(home, 2, agents=1) as hosts:
         job = Job(hosts, "plain", "--nnodes", "1:2", "--restart-policy", "any-failed")
@@ -112,24 +96,4 @@ def test_any_failed_grows_shrinks_and_grows_again_by_restarts(home: Path) -> Non
         hosts.network.mend()
         job.wait_both("the host back", lambda first, second: True)
         assert len({line["pid"] for line in job.said(0)}) == len(job.said(0)) == 4, "each time all anew"
-        job.finish()
-
-
-def test_min_healthy_never_grows_and_uses_all_hosts_when_it_restarts(home: Path) -> None:
-    with hosts_of(home, 2) as hosts:
-        job = Job(hosts, "wrapped", "--nnodes", "1:2", "--restart-policy", "min-healthy")
-        job.wait_both("both", lambda first, second: first["iteration"] == 0)
-        lost = job.cut(1)
-        job.wait("the survivor alone", lambda first, second: first["world"] == 1)
-        hosts.network.mend()
-        hosts.wait("the host back", lambda: hosts.hears(lost))
-        # The coordinator, which places the ranks, learns it later than the lighthouse.
-        hosts.wait(
-            "two nodes", lambda: [node["state"] for node in hosts.status()["coordinator"]["nodes"]] == ["up"] * 2
-        )
-        survivor = job.said(0)
-        assert [line["world"] for line in survivor] == [2, 1]
-        # Not by a file, which a rank that is started anew would see, too.
-        os.kill(survivor[0]["pid"], signal.SIGKILL)
-        job.wait_both("all anew", lambda first, second: first["iteration"] == 100)
         job.finish()

@@ -10,12 +10,11 @@ import pytest
 
 from harness.moving import PATIENCE, RANKS, Moving
 from harness.network import Network, NoNamespaces
-from support.proofs import size
 from support.standalone import wait_for
 from support.suite import suite
 from support.unchanged_scripts import WITH_FAULTS, WITH_TRANSFORMERS, check_same_training, train_plainly
 
-pytestmark = [pytest.mark.chaos, pytest.mark.proof, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.long, pytest.mark.chaos, pytest.mark.timeout(900)]
 
 SLOWLY = """
 import os, runpy, sys, time
@@ -46,7 +45,6 @@ def training(home: Path, kind: str, step: float) -> Iterator[Moving]:
         yield hosts
 
 
-@pytest.mark.skipif(size(True, False), reason="imports torch on six hosts, so only --long runs it")
 @pytest.mark.parametrize("kind", ["live", "tracked"])
 def test_a_job_trains_while_its_next_host_is_prepared(kind: str, tmp_path_factory: pytest.TempPathFactory) -> None:
     with training(tmp_path_factory.mktemp("m"), kind, 0.1) as hosts:
@@ -71,7 +69,6 @@ def test_a_job_trains_while_its_next_host_is_prepared(kind: str, tmp_path_factor
         assert weights <= {(line["step"], line["weights"]) for line in calm.lines()}
 
 
-@pytest.mark.skipif(size(True, False), reason="imports transformers three times, so only --long runs it")
 def test_an_auto_resumed_job_moves_to_spares_that_have_its_imports(tmp_path_factory: pytest.TempPathFactory) -> None:
     home = tmp_path_factory.mktemp("a")
     (script := home / "slowly.py").write_text(SLOWLY)

@@ -27,7 +27,7 @@ from support.standalone import TORCH
 pytestmark = pytest.mark.chaos
 
 CUTS = size(1, 20)
-REBOOTS = size(1, 10)
+REBOOTS = 10
 COST_ERROR = 3.0
 """Seconds by which the report may be wrong about a pause: agents look at the steps once a second, and may be late."""
 EXAMPLES = ROOT / "examples"
@@ -197,8 +197,8 @@ class LiveJob:
         return sorted(found, key=lambda fault: fault["at"])
 
 
+@pytest.mark.long
 @pytest.mark.timeout(180 + 180 * REBOOTS)
-@pytest.mark.proof
 def test_reboots_of_the_head_lose_no_step_and_are_one_fault_each(tmp_path_factory: pytest.TempPathFactory) -> None:
     chance = random.Random(SEED)
     with suite(tmp_path_factory, 3) as machines:
@@ -213,7 +213,7 @@ def test_reboots_of_the_head_lose_no_step_and_are_one_fault_each(tmp_path_factor
             time.sleep(chance.uniform(1.0, 2.0))
             processes, before = len(job.notes(survivor, "started")), len(job.notes(survivor))
             machines.cut_power([head])
-            time.sleep(chance.choice(size([1.0], [1.0, 3.0, 15.0])))
+            time.sleep(chance.choice([1.0, 3.0, 15.0]))
             machines.boot([head])
             job.goes_on()
             wait("all nodes", lambda: len(machines.nodes()) == len(machines.all))

@@ -15,7 +15,7 @@ from support.checkout import ROOT
 from support.machines import can_have_machines
 from support.requirements import require
 
-pytestmark = pytest.mark.chaos
+pytestmark = [pytest.mark.long, pytest.mark.chaos]
 
 
 @pytest.mark.timeout(900)

@@ -42,7 +42,6 @@ def test_lost_packets_and_dead_agents_are_nobody_s_death(hosts: Hosts) -> None:
     print(f"{kills} kills of an agent in {LOSS_SECONDS:g} s at {LOSS:.0%} loss: nobody was declared lost")
 
 
-@pytest.mark.alone
 def test_a_lighthouse_without_a_network_kills_nobody(hosts: Hosts) -> None:
     hosts.network.cut(hosts.head)
     hosts.wait("the sentence", lambda: "no node is declared lost" in str(hosts.status()["problems"]))
@@ -52,7 +51,6 @@ def test_a_lighthouse_without_a_network_kills_nobody(hosts: Hosts) -> None:
     assert hosts.listen(0.0) is None, hosts.losses
 
 
-@pytest.mark.alone
 def test_a_host_that_is_cut_off_is_told_and_found_again_when_it_is_back(hosts: Hosts) -> None:
     for cut in range(CUTS):
         if cut > 0:

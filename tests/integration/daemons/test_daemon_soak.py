@@ -23,13 +23,13 @@ import pytest
 from harness import results
 from seamarkd.common.worker_exits import NOT_STARTED, UNKNOWN_STATUS
 from support.census import Census, lives, no_rank_twice
-from support.proofs import SEED, size
+from support.proofs import SEED
 from support.standalone import DEADLINE, Run, standalone, wait_for
 from support.suite import Suite, suite, watches
 
-pytestmark = pytest.mark.suite
+pytestmark = [pytest.mark.long, pytest.mark.suite]
 
-SECONDS = size(6.0, 120.0)
+SECONDS = 120.0
 PAUSE = (0.3, 2.5)
 SETTLED = 60.0
 KINDS = ("agent", "agent", "keeper", "keeper", "supervisord", "rank", "rank", "rank", "files", "files")
@@ -135,7 +135,6 @@ def _together(run: Run) -> bool:
     return {one["event"] for one in latest} == {"step"} and len({one["iteration"] for one in latest}) == 1
 
 
-@pytest.mark.proof
 @pytest.mark.timeout(300 + 4 * SECONDS)
 def test_daemons_keepers_and_ranks_killed_at_random_moments(tmp_path: Path) -> None:
     facts = results.opening("daemon_soak", SEED)

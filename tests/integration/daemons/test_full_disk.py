@@ -167,6 +167,7 @@ def test_a_full_disk_gives_no_new_lease_and_loses_nothing(tmp_path_factory: pyte
             job.run.close()
 
 
+@pytest.mark.long
 def test_a_disk_that_refuses_every_write_loses_nothing(tmp_path_factory: pytest.TempPathFactory) -> None:
     """As a file system does that was remounted read-only: no name can be changed, and no open file be written.
 

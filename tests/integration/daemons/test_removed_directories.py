@@ -10,15 +10,15 @@ from pathlib import Path
 import pytest
 
 from support.census import Census, lives, no_rank_twice
-from support.proofs import SEED, size
+from support.proofs import SEED
 from support.removal import remove_in_use
 from support.standalone import EVERY, STEPS, Run, wait_for
 from support.suite import Suite, suite
 
 pytestmark = pytest.mark.suite
 
-ROUNDS = size(1, 20)
-SLOWLY = ("--steps", str(STEPS), "--every", str(EVERY), "--pause", "0.1" if ROUNDS > 1 else "0.05")
+ROUNDS = 20
+SLOWLY = ("--steps", str(STEPS), "--every", str(EVERY), "--pause", "0.1")
 TWO_BY_TWO = ("--nnodes", "2", "--nproc-per-node", "2")
 
 
@@ -35,8 +35,8 @@ def finish(run: Run, census: Census, cluster: Suite) -> set[str]:
     return run.digests()
 
 
+@pytest.mark.long
 @pytest.mark.timeout(180 + 60 * ROUNDS)
-@pytest.mark.proof
 def test_run_directory_agent_and_rank_are_lost_in_any_order(cluster: Suite, tmp_path: Path, undisturbed: str) -> None:
     for seed in range(SEED, SEED + ROUNDS):
         chance = random.Random(seed)

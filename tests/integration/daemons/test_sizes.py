@@ -113,11 +113,11 @@ def peak_memory(pid: int) -> int:
     return int(next(line for line in status.splitlines() if line.startswith("VmHWM")).split()[1]) << 10
 
 
-@pytest.mark.proof
+@pytest.mark.long
 @pytest.mark.alone  # 2,000 mock nodes need both cores of a small host.
 def test_many_nodes_and_jobs_are_served(tmp_path: Path) -> None:
-    """2,000 and 100 are promised; more than a hundred is enough for each list to be too long."""
-    count, jobs = size((120, 6), (2_000, 100))
+    count = 2_000
+    jobs = 100
     made = Suite(tmp_path / "s")
     made.env["SEAMARK_LIGHTHOUSE_BEAT_INTERVAL"] = "2"
     try:

@@ -10,7 +10,7 @@ import pytest
 
 from support.standalone import TORCH, standalone
 
-pytestmark = pytest.mark.inprocess
+pytestmark = [pytest.mark.long, pytest.mark.inprocess]
 
 SCRIPT = """
 import json, os, pathlib, re, signal, time

@@ -13,16 +13,16 @@ from typing import Any
 import pytest
 
 from programs import train_faults
-from support.proofs import SEED, size
+from support.proofs import SEED
 from support.standalone import standalone
 
-pytestmark = [pytest.mark.inprocess, pytest.mark.proof]
+pytestmark = [pytest.mark.long, pytest.mark.inprocess]
 
-FAULTS = size(6, 500)
+FAULTS = 500
 RANKS = 3
 EACH = 20.0
 """Seconds that a fault may cost on a busy machine."""
-PAUSE_EVERY, PAUSE = size(10.0, 30.0), 2.5
+PAUSE_EVERY, PAUSE = 30.0, 2.5
 """Seconds: now and then the launcher stands still, with the agent and the lighthouse in it."""
 
 

@@ -10,15 +10,15 @@ from pathlib import Path
 
 import pytest
 
-from support.proofs import size
 from support.standalone import wait_for
 from support.suite import suite
 from support.uneven_jobs import ENDLESS, uneven_job
 
-pytestmark = [pytest.mark.suite, pytest.mark.proof, pytest.mark.waits, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.suite, pytest.mark.waits, pytest.mark.timeout(400)]
 
 
-@pytest.mark.parametrize("kind", size([], ["wrapped", "tracked", "fsdp"]))
+@pytest.mark.long
+@pytest.mark.parametrize("kind", ["wrapped", "tracked", "fsdp"])
 def test_a_rank_that_is_half_as_slow_again_is_named_within_20_steps(tmp_path: Path, kind: str) -> None:
     with suite(tmp_path / "s", agents=3) as made, uneven_job(made, tmp_path / "j", kind, "--nnodes", "3") as job:
         job.wait_steps(25)
@@ -29,6 +29,7 @@ def test_a_rank_that_is_half_as_slow_again_is_named_within_20_steps(tmp_path: Pa
         assert (found["rank"], found["node"], found["host_is_suspect"]) == (1, node, False)
 
 
+@pytest.mark.long
 def test_a_rank_that_becomes_slow_after_the_first_burst_of_measurements_is_named(tmp_path: Path) -> None:
     with suite(tmp_path / "s", agents=2) as made, uneven_job(made, tmp_path / "j", "tracked", "--nnodes", "2") as job:
         job.wait_steps(80)
@@ -38,7 +39,7 @@ def test_a_rank_that_becomes_slow_after_the_first_burst_of_measurements_is_named
         assert (found["rank"], found["node"]) == (1, node)
 
 
-@pytest.mark.parametrize("kind", size(["wrapped"], ["wrapped", "tracked"]))
+@pytest.mark.parametrize("kind", ["wrapped", pytest.param("tracked", marks=pytest.mark.long)])
 def test_a_job_leaves_a_host_that_has_become_slow(tmp_path: Path, kind: str) -> None:
     options = ("--nnodes", "2", "--leave-slow-hosts", "8")
     with suite(tmp_path / "s", agents=3) as made, uneven_job(made, tmp_path / "j", kind, *options) as job:
@@ -51,8 +52,9 @@ def test_a_job_leaves_a_host_that_has_become_slow(tmp_path: Path, kind: str) -> 
         assert "times as long as before" in made.problems()
 
 
+@pytest.mark.long
 @pytest.mark.timeout(2_400)
-@pytest.mark.parametrize("minutes", size([], [30]))
+@pytest.mark.parametrize("minutes", [30])
 def test_no_host_is_blamed_for_uneven_work_on_a_busy_machine(tmp_path: Path, minutes: int) -> None:
     """Beside the jobs, a process uses a processor in every other minute."""
     busy = "import time\nwhile True:\n    time.sleep(0.1 * (time.time() // 60 % 2))"

@@ -39,7 +39,7 @@ OPTIONS = ("--env", "SEAMARK_WAIT_TIMEOUT=1", "--env", "SEAMARK_STEP_TIMEOUT=8",
 AFTER_A_REPORT = ("--env", "SEAMARK_WAIT_TIMEOUT=4", "--shutdown-timeout", "2")
 
 
-@pytest.mark.parametrize("way", ["tracked", "wrapped"])
+@pytest.mark.parametrize("way", ["tracked", pytest.param("wrapped", marks=pytest.mark.long)])
 @pytest.mark.parametrize(("seconds", "code"), [(12, 0), (9999, 1)])
 def test_a_slow_upload_succeeds_and_an_endless_one_fails(tmp_path: Path, way: str, seconds: int, code: int) -> None:
     script = tmp_path / "script.py"
@@ -53,6 +53,7 @@ def test_a_slow_upload_succeeds_and_an_endless_one_fails(tmp_path: Path, way: st
         assert code or len(run.incidents()) == 1, run.text()
 
 
+@pytest.mark.long
 def test_the_ranks_of_other_nodes_wait_for_a_slow_upload(tmp_path: Path) -> None:
     script = tmp_path / "script.py"
     script.write_text(SCRIPT)

@@ -125,6 +125,7 @@ def test_mismatched_collectives_are_restarted_beside_a_spinning_thread_and_a_log
         assert weights_in(run.logs()) == undisturbed
 
 
+@pytest.mark.long
 def test_a_blocked_rank_is_named_and_restarted_later_although_a_logger_runs(tmp_path, undisturbed):
     with job(tmp_path, "blocks", deadlock=2, wait=10) as run:
         assert run.finish() == 0, run.text() + run.logs()
@@ -142,6 +143,7 @@ def test_work_without_steps_is_no_hang(tmp_path):
         assert "rank 1 computes at" in run.text()
 
 
+@pytest.mark.long
 def test_native_code_that_keeps_the_gil_is_no_hang(tmp_path, undisturbed):
     with job(tmp_path, "gil", deadlock=6, wait=8) as run:
         assert run.finish(150.0) == 0, run.text() + run.logs()
@@ -159,6 +161,7 @@ def test_a_stopped_rank_is_waited_for(tmp_path, undisturbed):
         assert weights_in(run.logs()) == undisturbed
 
 
+@pytest.mark.long
 def test_the_setting_kills_a_stopped_rank(tmp_path, undisturbed):
     with job(tmp_path, "stops", stopped=0.5) as run:
         assert run.finish() == 0, run.text() + run.logs()
@@ -167,6 +170,7 @@ def test_the_setting_kills_a_stopped_rank(tmp_path, undisturbed):
         assert weights_in(run.logs()) == undisturbed
 
 
+@pytest.mark.long
 def test_a_cluster_waits_as_long_as_the_process_group_does_and_status_says_so(tmp_path, undisturbed):
     options = "--nnodes", "2", "--nproc-per-node", "1", *options_for(tmp_path, {"deadlock": 2})
     with (

@@ -106,6 +106,7 @@ def test_the_standby_takes_over_and_no_worker_restarts(tmp_path: Path, postgres_
         replace_a_rank(run, 2)
 
 
+@pytest.mark.long
 @pytest.mark.timeout(240)
 def test_a_lost_database_and_silent_agents_cost_no_worker(tmp_path: Path) -> None:
     with postgres_server() as server, training(tmp_path, server.url) as (first, _, nodes, run):

@@ -165,6 +165,7 @@ def moment_of_death(pid: int, timeout: float) -> float:
         os.close(pidfd)
 
 
+@pytest.mark.long
 @pytest.mark.alone
 def test_an_agent_that_is_told_to_end_gives_its_workers_half_a_minute(two: Suite, start: Any) -> None:
     """The two times are the contract of a preemption, which gives a host its half minute and no more."""

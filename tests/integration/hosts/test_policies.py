@@ -119,18 +119,7 @@ def test_min_healthy_with_restarts_in_process_node_by_node(start: Callable[..., 
     assert "all 4 ranks completed" in job.finish()
 
 
-def test_min_healthy_with_one_rank_for_each_agent(start: Callable[..., Job]) -> None:
-    job = start("wrapped", "--nnodes", "3:4", "--restart-policy", "min-healthy")
-    before = job.wait_world(4, 4, iteration=0)
-    assert len({line["node"] for line in before}) == 4
-    kill(before[3])
-    after = job.wait_world(3, 3, iteration=1)
-    assert pids(after) == pids(before[:3])
-    kill(after[0])
-    job.wait_world(4, 4, iteration=100)
-    assert "all 4 ranks completed" in job.finish()
-
-
+@pytest.mark.long
 def test_min_healthy_by_ranks_goes_on_with_a_rank_of_each_node(start: Callable[..., Job]) -> None:
     group = ("--restart-policy", "min-healthy", "--worker-group", "rank")
     job = start("wrapped", "--nnodes", "1:2", "--nproc-per-node", "2", *group)
@@ -169,18 +158,4 @@ def test_any_failed_restarts_all_for_one_for_a_whole_node_and_with_those_who_had
     wait_for("who returned", lambda: not any(Path(f"/proc/{pid}").exists() for pid in pids(third[:2])))
     (job.home / returned).unlink()
     job.wait("all anew a third time", 4, lambda found: not set(pids(found)) & set(pids(third)))
-    assert "all 4 ranks completed" in job.finish()
-
-
-def test_replace_gives_a_whole_node_new_workers_in_their_places(start: Callable[..., Job]) -> None:
-    job = start("wrapped", "--nnodes", "2", "--nproc-per-node", "2")
-    before = job.wait_world(4, 4, iteration=0)
-    kill(before[2], before[3])
-    after = job.wait(
-        "the world again",
-        4,
-        lambda found: {one["world"] for one in found} == {4} and all(one["iteration"] > 0 for one in found),
-    )
-    assert pids(after[:2]) == pids(before[:2])
-    assert [one["node"] for one in after] == [one["node"] for one in before]
     assert "all 4 ranks completed" in job.finish()

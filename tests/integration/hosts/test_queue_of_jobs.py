@@ -16,7 +16,7 @@ from support.checkout import PROGRAMS
 from support.spot_machines import run_under_torchrun
 from support.standalone import descendants_of, wait_for
 
-pytestmark = [pytest.mark.chaos, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
+pytestmark = [pytest.mark.long, pytest.mark.chaos, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
 
 HEAD, *OTHERS = NAMES = ("q-01", "q-02", "q-03")
 SCRIPT = (str(PROGRAMS / "unchanged/with_small_outputs.py"), "--epochs=100")

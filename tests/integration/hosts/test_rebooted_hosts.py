@@ -96,6 +96,7 @@ def test_a_shutdown_lets_ranks_save_and_their_job_goes_on_after_the_boot(cluster
     cluster.run("ssh", NAMES[0], "seamark run --attach saved")
 
 
+@pytest.mark.long
 def test_running_hosts_follow_a_new_head_and_their_workers_live_on(cluster: BootingHosts) -> None:
     job = Job(cluster, "followed")
     assert "3 of 3 hosts are up" in bring_up(cluster, *reversed(NAMES))

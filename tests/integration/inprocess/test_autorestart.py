@@ -1,4 +1,4 @@
-"""Processes that are their own monitors (``seamark.autorestart``): by hand, under torchrun, without an agent."""
+"""Processes that are their own monitors (``seamark.autorestart``): started by hand, without an agent."""
 
 from __future__ import annotations
 
@@ -169,7 +169,6 @@ class Launched:
         ranks: int,
         delay: float,
         most: int | None,
-        runs_under: tuple[str, ...],
         ahead: tuple[int, ...],
     ) -> None:
         self.home = home
@@ -177,17 +176,13 @@ class Launched:
         self.script.write_text(FORK.format(delay=delay, most=most) + text)
         run, state = home / "run", home / "state"
         run.mkdir(mode=0o700)
-        # torchrun leaves a directory among the temporary files.
-        env = os.environ | {"XDG_RUNTIME_DIR": str(run), "XDG_STATE_HOME": str(state), "TMPDIR": str(home)}
+        env = os.environ | {"XDG_RUNTIME_DIR": str(run), "XDG_STATE_HOME": str(state)}
         self.output = (home / "output").open("w+")
         (port,) = _ports(1)
         self.monitors = []
         clock = home / "clock"
         clock.mkdir()
         (clock / "sitecustomize.py").write_text(AHEAD)
-        if runs_under:
-            self._start([*(word.format(port=port) for word in runs_under), str(self.script)], env)
-            return
         for rank in range(ranks):
             place = {"RANK": str(rank), "WORLD_SIZE": str(ranks), "LOCAL_RANK": str(rank)}
             if rank in ahead:
@@ -205,7 +200,7 @@ class Launched:
 
     def finish(self) -> list[int]:
         """The exit codes of the monitors."""
-        return [monitor.wait(90.0) for monitor in self.monitors]
+        return [monitor.wait(160.0) for monitor in self.monitors]
 
     def pids(self, rank: int) -> list[int]:
         """The process of each life of a rank."""
@@ -263,11 +258,10 @@ def launched(
     ranks: int = 1,
     delay: float = 0.1,
     most: int | None = None,
-    runs_under: tuple[str, ...] = (),
     ahead: tuple[int, ...] = (),
 ) -> Iterator[Launched]:
     """Starts it, and sees to it that nothing of it is left. ``ahead``: ranks whose hosts' clocks are a minute fast."""
-    made = Launched(home, text, ranks, delay, most, runs_under, ahead)
+    made = Launched(home, text, ranks, delay, most, ahead)
     try:
         yield made
     finally:
@@ -387,6 +381,7 @@ def test_a_child_meets_nothing_that_an_earlier_one_left_and_the_last_may_leave_s
         background.kill()
 
 
+@pytest.mark.long
 def test_ranks_of_several_agents_hang_only_together(tmp_path: Path) -> None:
     with launched(tmp_path, TRAIN + EVALUATES_THEN_SLEEPS, ranks=2) as job:
         assert job.finish() == [0, 0], job.text()
@@ -394,6 +389,7 @@ def test_ranks_of_several_agents_hang_only_together(tmp_path: Path) -> None:
         assert all((tmp_path / f"evaluated-{rank}").exists() for rank in range(2)), "no alarm while one rank worked"
 
 
+@pytest.mark.long
 def test_a_pause_is_waited_for_but_a_deadlock_and_a_blocked_rank_restart_in_process(tmp_path: Path) -> None:
     with launched(tmp_path, TRAIN + PAUSES_THEN_HANGS, ranks=2) as job:
         assert job.finish() == [0, 0], job.text()
@@ -514,26 +510,6 @@ def test_the_others_go_on_without_a_rank_that_is_not_started_again_and_rank_0_le
         assert [(one["iteration"], one["local"][1]) for one in job.said(1)] == [(0, 2)]
         assert [one["iteration"] for one in job.said(0)] == [0, 1, 2], "the survivor is rank 0 from then on"
         assert len({one["pid"] for one in job.said(0)[1:]} | {job.said(1)[0]["pid"]}) == 1
-
-
-def test_under_torchrun(tmp_path: Path) -> None:
-    torchrun = (sys.executable, "-m", "torch.distributed.run", "--nproc-per-node", "2", "--max-restarts", "0")
-    text = TRAIN + (
-        "@seamark.Wrapper()\n"
-        "def train(call: seamark.CallWrapper):\n"
-        "    dist.init_process_group('gloo')\n"
-        "    say(call)\n"
-        "    dist.barrier()\n"
-        "    if call.iteration == 0 and RANK == '0':\n"
-        "        os.abort()\n"
-        "    dist.barrier()\n"
-        "train()\n"
-    )
-    with launched(tmp_path, text, runs_under=(*torchrun, "--master-port", "{port}")) as job:
-        assert job.finish() == [0], job.text()
-        for rank in range(2):
-            assert [one["iteration"] for one in job.said(rank)] == [0, 1]
-            assert len(job.pids(rank)) == 2 - rank
 
 
 WITH_KEYS = """

@@ -69,6 +69,7 @@ train()
 """
 
 
+@pytest.mark.long
 def test_a_hang_at_the_same_step_ends_the_job_with_its_rank_and_line(tmp_path: Path) -> None:
     script = tmp_path / "script.py"
     script.write_text(ODD_CALL)

@@ -103,6 +103,7 @@ def test_restarts_in_process_count_by_one_and_those_across_processes_by_the_next
         assert len({one["pid"] for one in lines}) == 3
 
 
+@pytest.mark.long
 def test_more_than_a_hundred_restarts_in_one_process_run_on_into_the_next_hundred(tmp_path: Path) -> None:
     with standalone(tmp_path, *OPTIONS, "--nproc-per-node", "2", script=script(tmp_path, MANY)) as run:
         assert run.finish() == 0, run.text() + run.logs()

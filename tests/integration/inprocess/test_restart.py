@@ -66,6 +66,7 @@ def test_kills_of_rank_0_of_another_of_two_at_once_an_exception_and_the_end_of_t
     assert store_end["cause"]["kind"] == "store"
 
 
+@pytest.mark.long
 def test_kills_while_others_are_in_init_process_group_and_of_two_shortly_after_each_other(
     tmp_path: Path, undisturbed: str
 ) -> None:
@@ -102,6 +103,7 @@ def _common_iteration(run: Standalone) -> int | None:
     return iterations.pop() if len(iterations) == 1 and None not in steps else None
 
 
+@pytest.mark.long
 def test_a_function_that_fails_at_once_on_all_ranks_again_and_again(tmp_path: Path) -> None:
     """Interrupts arrive while groups are made and their hooks hold locks, and nothing stays locked or half-made."""
     script = tmp_path / "fails.py"

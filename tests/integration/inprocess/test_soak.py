@@ -14,12 +14,12 @@ from pathlib import Path
 
 import pytest
 
-from support.proofs import SEED, size
+from support.proofs import SEED
 from support.standalone import DEADLINE, Standalone, standalone, wait_for
 
-pytestmark = pytest.mark.inprocess
+pytestmark = [pytest.mark.long, pytest.mark.inprocess]
 
-SECONDS = size(5.0, 300.0)
+SECONDS = 300.0
 PAUSE = (1.0, 3.0)
 QUIET = 10.0
 """Seconds that a rank may be without a step or a new iteration."""
@@ -37,7 +37,6 @@ TIMEOUTS = ("--soft-timeout", "1.5", "--hard-timeout", "3")
 FOUR = ("--nproc-per-node", "4", "--max-restarts", "10000")
 
 
-@pytest.mark.proof
 def test_random_faults_change_no_parameter(tmp_path: Path) -> None:
     chance = random.Random(SEED)
     until = tmp_path / "until"

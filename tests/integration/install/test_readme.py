@@ -82,6 +82,7 @@ def typed(lines: list[str], directory: Path, env: dict[str, str]) -> str:
     return done.stdout + done.stderr
 
 
+@pytest.mark.long
 @needs_fsdp2_on_cpus
 def test_a_new_clone_runs_the_quickstart(tmp_path: Path, env: dict[str, str]) -> None:
     clone, quickstart, test = CHECKOUT

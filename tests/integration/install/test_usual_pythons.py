@@ -57,6 +57,7 @@ def without(call: str, error: int) -> tuple[str, ...]:
     return sys.executable, "-c", WITHOUT_CALL, str(CALLS[call]), str(error)
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("like_conda_forge")
 def test_a_job_survives_a_kill_on_a_python_without_the_calls(tmp_path: Path) -> None:
     with standalone(tmp_path / "job", "--nproc-per-node", "2", arguments=PACE) as run:

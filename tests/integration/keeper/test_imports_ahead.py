@@ -597,6 +597,7 @@ if os.environ["TORCHELASTIC_RESTART_COUNT"] == "0":
 """
 
 
+@pytest.mark.long
 @pytest.mark.timeout(400)
 def test_a_spare_imports_the_packages_of_a_real_training(tmp_path: Path) -> None:
     (script := tmp_path / "real.py").write_text(REAL_PACKAGES)
@@ -657,10 +658,8 @@ runpy.run_path(sys.argv[0], run_name="__main__")
 """
 
 
-@pytest.mark.proof
+@pytest.mark.long
 def test_a_trainer_has_the_bits_of_torchrun_after_a_spare_has_imported_transformers(tmp_path: Path) -> None:
-    if not proofs.is_long:
-        pytest.skip("it imports transformers three times: use --long")
     (script := tmp_path / "kills_when_warm.py").write_text(KILLS_WHEN_WARM)
     options = ("--auto-resume",)
     arguments = (str(WITH_FAULTS), str(tmp_path / "out"), "backward:8", str(WITH_TRANSFORMERS))

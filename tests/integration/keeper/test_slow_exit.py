@@ -82,6 +82,7 @@ def test_no_rank_starts_while_a_stopped_one_keeps_its_gpu_memory(tmp_path: Path)
         assert "the GPU memory is free after" in run.text()
 
 
+@pytest.mark.long
 def test_a_job_does_not_end_while_a_stopped_rank_keeps_its_gpu_memory(tmp_path: Path) -> None:
     with job_with_slow_exit(tmp_path, restarts=0) as run:
         wait_for("the note", lambda: "the job's end waits up to 300 s for the GPU memory" in run.text())

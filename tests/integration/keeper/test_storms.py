@@ -18,7 +18,7 @@ from seamarkd.remote.client import DaemonClient
 from support.standalone import EVERY, STEPS, wait_for
 from support.suite import Suite, small_disk, suite
 
-pytestmark = pytest.mark.suite
+pytestmark = [pytest.mark.long, pytest.mark.suite]
 
 CHILDREN = 198
 """Never more than 200."""

@@ -181,6 +181,7 @@ def test_a_plain_training_is_restarted_if_it_resumes_or_the_user_asks_for_it(
     assert (tmp_path / "steps.log").read_text().split() == [*map(str, range(steps))]
 
 
+@pytest.mark.long
 def test_without_daemons_the_new_process_runs_the_first_module(script: Path, tmp_path: Path) -> None:
     env = os.environ | {"WORLD_SIZE": "2", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_ports(5)[0])}
     env["XDG_RUNTIME_DIR"] = str(tmp_path / "run")

@@ -173,9 +173,11 @@ def check_resume(home: Path, command: tuple[str | Path, ...], undisturbed: str) 
     ("mode", "launcher"),
     [
         ("evaluates", TWO_RANKS),
-        ("goes-on", TWO_RANKS),
-        ("flag", TWO_RANKS),
-        ("evaluates", ("--auto-resume", "--", *NESTED_TORCHRUN, "--nproc-per-node", "2")),
+        pytest.param("goes-on", TWO_RANKS, marks=pytest.mark.long),
+        pytest.param("flag", TWO_RANKS, marks=pytest.mark.long),
+        pytest.param(
+            "evaluates", ("--auto-resume", "--", *NESTED_TORCHRUN, "--nproc-per-node", "2"), marks=pytest.mark.long
+        ),
     ],
     ids=["evaluates", "goes-on", "flag", "nested-torchrun"],
 )
@@ -279,6 +281,7 @@ def test_quitting_the_debugger_in_a_wrapped_function_ends_the_job(tmp_path: Path
     assert run.text.count("(Pdb) ") == 1
 
 
+@pytest.mark.long
 def test_quitting_torchs_debugger_ends_all_ranks_and_keeps_the_state(tmp_path: Path, undisturbed: str) -> None:
     (tmp_path / "pause").touch()
     command = (*TWO_RANKS, TRAINING, "debugger", tmp_path)

@@ -11,7 +11,7 @@ import pytest
 
 from support.checkout import ROOT
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.long, pytest.mark.integration]
 
 
 @pytest.mark.timeout(900)

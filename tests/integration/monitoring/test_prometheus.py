@@ -18,7 +18,6 @@ from support.checkout import ROOT
 from support.job_specs import job_spec
 from support.many_nodes import mock_nodes
 from support.prometheus_server import Prometheus, program, prometheus
-from support.proofs import size
 from support.standalone import wait_for
 from support.suite import Suite, free_ports, suite
 
@@ -88,14 +87,16 @@ def test_a_lost_host_fires_an_alert(tmp_path: Path) -> None:
             assert server.ask("query", query=query)["resultType"] == "vector"
 
 
-@pytest.mark.proof
+@pytest.mark.long
 @pytest.mark.alone
 def test_metrics_cost_a_large_suite_no_heartbeat(tmp_path: Path) -> None:
     """Many nodes with 8 ranks each and many jobs, whose metrics are read every second.
 
     All nodes are one process, which may be late itself. So they beat every 2 s, and the lighthouse has to be on time.
     """
-    nodes, jobs, seconds = size((40, 4, 5), (1_000, 100, 20))
+    nodes = 1_000
+    jobs = 100
+    seconds = 20
     with (
         watched_suite(tmp_path, pause="1s", SEAMARK_LIGHTHOUSE_BEAT_INTERVAL="2") as (made, server),
         mock_nodes(made, nodes),

@@ -24,7 +24,6 @@ from seamarkd.web.live import MOST
 from support.browser import Browser, browser
 from support.job_specs import job_spec
 from support.many_nodes import mock_nodes
-from support.proofs import size
 from support.standalone import wait_for
 from support.suite import Suite, free_ports, suite
 from support.uneven_jobs import uneven_job
@@ -126,9 +125,9 @@ def test_a_killed_rank_is_on_the_page_within_a_second(
         run.close()
 
 
-@pytest.mark.proof
+@pytest.mark.long
 @pytest.mark.timeout(400)
-@pytest.mark.parametrize("kind", size([], ["wrapped"]))
+@pytest.mark.parametrize("kind", ["wrapped"])
 def test_the_pages_show_a_fault_a_move_and_a_slow_rank_at_any_width(
     tmp_path: Path, chromium: Browser, kind: str
 ) -> None:
@@ -280,11 +279,12 @@ def test_the_suite_starts_without_its_page(tmp_path: Path, port: int, shown: Sui
         assert f"127.0.0.1:{port} can't be used" in second.logs()
 
 
-@pytest.mark.proof
+@pytest.mark.long
 @pytest.mark.alone
 def test_the_pages_of_a_large_suite_cost_it_no_node_and_no_job(tmp_path: Path, chromium: Browser) -> None:
     """The load times are only printed: they depend on how much processor time the mock nodes leave to the browser."""
-    count, jobs = size((80, 8), (1_000, 100))
+    count = 1_000
+    jobs = 100
     made = Suite(tmp_path / "s")
     port = free_ports(4)[3]  # the suite has chosen the first three
     # The mock nodes beat every 2 s. A lighthouse that expects more beats shows them as silent.

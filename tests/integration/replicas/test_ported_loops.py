@@ -140,6 +140,7 @@ def test_a_loop_for_torchft_outlives_a_kill(name: str, forks: Forks, tmp_path: P
             assert (tmp_path / output).read_text().splitlines()[-1] == "done"
 
 
+@pytest.mark.long
 @needs_init_sync
 def test_groups_that_seamark_run_starts_meet_at_the_lighthouse_of_torchft(tmp_path: Path) -> None:
     script, last = tmp_path / "ported_ddp.py", tmp_path / "last"

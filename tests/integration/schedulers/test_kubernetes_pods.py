@@ -19,6 +19,7 @@ from support.pods import Pod, make_keys, manifest
 from support.standalone import TORCH, wait_for
 
 pytestmark = [
+    pytest.mark.long,
     pytest.mark.suite,
     pytest.mark.skipif(os.geteuid() != 0, reason="needs root, to make containers"),
 ]

@@ -68,6 +68,7 @@ def running(pod, *options, **env):
     return master, other
 
 
+@pytest.mark.long
 def test_no_step_is_lost_or_repeated_in_whatever_order_the_pods_end(trainer, tmp_path):
     master, other = trainer(0), trainer(1)
     master.train(5)
@@ -111,7 +112,7 @@ def slow_survivor(tmp_path, monkeypatch):
         yield lambda rank, **env: start(rank, every="never", **env), master, other
 
 
-@pytest.mark.parametrize("how", ["lost", "preempted"])
+@pytest.mark.parametrize("how", ["lost", pytest.param("preempted", marks=pytest.mark.long)])
 def test_a_new_master_goes_on_from_memory_without_waiting_for_storage(slow_survivor, how):
     start, master, other = slow_survivor
     for _ in range(2):
@@ -158,6 +159,7 @@ def test_memory_is_not_used_after_another_job_has_gone_on_with_the_run(trainer):
     assert master.wait(master.steps)[0] == elsewhere[0].steps()[-1] + 1
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("how", ["lost", "preempted"])
 def test_a_host_whose_memory_is_refused_saves_for_as_long_as_it_makes_progress(slow_survivor, how):
     start, master, other = slow_survivor
@@ -178,6 +180,7 @@ def test_a_host_whose_memory_is_refused_saves_for_as_long_as_it_makes_progress(s
     assert "don't share" not in master.text
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("number", "code"), [(signal.SIGTERM, 143), (signal.SIGINT, 130)])
 def test_a_signal_limits_the_save_of_a_host_that_has_outlived_its_master(slow_survivor, number, code):
     start, master, other = slow_survivor
@@ -189,6 +192,7 @@ def test_a_signal_limits_the_save_of_a_host_that_has_outlived_its_master(slow_su
     assert not master.steps()
 
 
+@pytest.mark.long
 def test_each_new_master_knows_all_restarts_of_the_run(trainer):
     """Each pod is replaced in turn, so that the history is passed on by hosts that have not seen it happen."""
 

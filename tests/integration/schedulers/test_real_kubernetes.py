@@ -195,6 +195,7 @@ def place_on_lost_node(cluster: Cluster, pod: Pod, address: str) -> None:
     cluster.kubectl("patch", "pod", pod.name, "--subresource=status", f"--patch={json.dumps(status)}")
 
 
+@pytest.mark.long
 def test_the_pod_of_an_unreachable_node_is_replaced_unless_it_answers(cluster: Cluster, data: Path) -> None:
     """The node has no kubelet, so Kubernetes itself finds it unreachable, and evicts its pods."""
     cluster.create({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "lost"}})
@@ -284,6 +285,7 @@ def example_under_torchrun() -> str:
         return torchrun(script, "--cpu", EXAMPLE_STEPS, f"--checkpoint-dir={place}/checkpoints", timeout=PATIENCE)
 
 
+@pytest.mark.long
 def test_the_example_job_loses_a_node_and_then_the_head(cluster: Cluster, suite: dict[str, Pod]) -> None:
     job = submit(cluster, {f"{CONTAINER}/args/-": EXAMPLE_STEPS})
     for name, how in [("seamark-node-0", cluster.evict), (HEAD, cluster.delete)]:
@@ -329,6 +331,7 @@ with kubernetes(pathlib.Path(sys.argv[1]), {}) as cluster:
 """
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL], ids=["interrupted", "killed"])
 def test_a_test_that_ends_early_leaves_nothing(home: Path, number: int) -> None:
     """SIGINT raises an exception, as a failed assertion does. After SIGKILL, no code of the test cleans up."""

@@ -12,7 +12,6 @@ import pytest
 
 from harness.network import Network
 from support.buckets import Proxy, seaweedfs
-from support.host_commands import IN_POD
 from support.machines import can_have_machines
 from support.requirements import require
 from support.slurm import AS_HOST
@@ -115,20 +114,6 @@ def test_pods_are_replaced_and_the_result_is_that_of_torchrun(scheduler):
     assert master.steps()[0] == last + 1
 
 
-def test_a_preempted_master_costs_one_pod_and_no_step(scheduler):
-    scheduler.env |= IN_POD
-    pods, master = scheduler.pods, scheduler.start(0, 1, 2)
-    for _ in range(2):
-        master.train(10)
-        master.preempt()
-        last = master.steps()[-1]
-        scheduler.lose(0)
-        master = scheduler.start(0)
-        assert master.wait(master.steps)[0] == last + 1
-    assert scheduler.finish() == result_in(torchrun(SCRIPT, ranks=3))
-    assert all(", 2 restarts" in pod.text.splitlines()[-1] for pod in pods.values())
-
-
 @contextlib.contextmanager
 def stalled_states(proxy):
     """No upload of a state ends within the block. Yields the list of those that have begun."""
@@ -146,7 +131,7 @@ def stalled_states(proxy):
         is_over.set()
 
 
-@pytest.mark.parametrize("hosts", [2, 3])
+@pytest.mark.parametrize("hosts", [2, pytest.param(3, marks=pytest.mark.long)])
 def test_a_pod_with_a_notice_hands_its_state_over_and_nobody_waits_for_storage(scheduler, hosts):
     """The replacement starts at once, as in Kubernetes, and the old pod has more time than the test."""
     scheduler.every = "3600"
@@ -165,6 +150,7 @@ def test_a_pod_with_a_notice_hands_its_state_over_and_nobody_waits_for_storage(s
     assert scheduler.finish() == result_in(torchrun(SCRIPT, ranks=hosts))
 
 
+@pytest.mark.long
 def test_a_state_that_was_handed_over_is_saved_before_the_other_pod_is_lost_too(scheduler):
     scheduler.env["PET_NNODES"] = "2"
     master = scheduler.start(0, 1)
@@ -182,6 +168,7 @@ def test_a_state_that_was_handed_over_is_saved_before_the_other_pod_is_lost_too(
     assert master.steps()[0] == last + 1
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("lost", [1, 0])
 def test_a_lost_pod_is_replaced_from_memory_while_the_other_one_still_saves(scheduler, lost):
     scheduler.every = "3600"
@@ -198,7 +185,7 @@ def test_a_lost_pod_is_replaced_from_memory_while_the_other_one_still_saves(sche
     assert scheduler.finish() == result_in(torchrun(SCRIPT))
 
 
-@pytest.mark.parametrize("lost", [1, 0])
+@pytest.mark.parametrize("lost", [1, pytest.param(0, marks=pytest.mark.long)])
 def test_a_pod_that_waits_for_a_lost_one_saves_before_it_is_lost_too(scheduler, lost):
     scheduler.env["PET_NNODES"] = "2"
     scheduler.start(0, 1).train(20)
@@ -210,6 +197,7 @@ def test_a_pod_that_waits_for_a_lost_one_saves_before_it_is_lost_too(scheduler, 
     assert master.steps()[0] == saved.step + 1
 
 
+@pytest.mark.long
 def test_a_job_that_has_saved_in_a_wait_goes_on_with_the_same_pod_or_a_new_one(scheduler):
     scheduler.env |= {"PET_NNODES": "2", "SEAMARK_HOST_TIMEOUT": "none"}
     pods, master = scheduler.pods, scheduler.start(0, 1)

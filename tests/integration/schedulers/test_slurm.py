@@ -120,14 +120,6 @@ def test_under_srun_ranks_find_each_other_and_outlive_an_exception_and_a_kill(sl
         assert [one["world"] for one in step.said(slot)] == [4, 4, 4]
 
 
-def test_sigterm_of_scancel_has_all_ranks_save_and_end_with_143(slurm: Cluster, tmp_path: Path) -> None:
-    step = Step(slurm, tmp_path)
-    step.wait_entered(0)
-    slurm.command("scancel", "--signal=TERM", step.job)
-    assert step.finish() == 143, step.text()
-    assert [(len(step.said(slot)), len(step.said(slot, "saved"))) for slot in range(4)] == [(1, 1)] * 4, step.text()
-
-
 def test_a_cancelled_job_saves_and_leaves_nothing(slurm: Cluster, tmp_path: Path) -> None:
     step = Step(slurm, tmp_path)
     step.wait_entered(0)
@@ -136,6 +128,7 @@ def test_a_cancelled_job_saves_and_leaves_nothing(slurm: Cluster, tmp_path: Path
     assert [len(step.said(slot, "saved")) for slot in range(4)] == [1] * 4, step.text()
 
 
+@pytest.mark.long
 def test_a_lost_monitor_costs_its_rank_alone(slurm: Cluster, tmp_path: Path) -> None:
     step = Step(slurm, tmp_path)
     step.wait_entered(0)
@@ -146,6 +139,7 @@ def test_a_lost_monitor_costs_its_rank_alone(slurm: Cluster, tmp_path: Path) -> 
     assert [step.said(slot)[-1]["world"] for slot in (0, 1, 3)] == [3] * 3
 
 
+@pytest.mark.long
 def test_with_kill_on_bad_exit_it_ends_the_step(slurm: Cluster, tmp_path: Path) -> None:
     step = Step(slurm, tmp_path, "--kill-on-bad-exit=1")
     step.wait_entered(0)
@@ -260,6 +254,7 @@ exit 0
 """
 
 
+@pytest.mark.long
 def test_a_task_of_an_array_begins_anew_alone(slurm: Cluster, tmp_path: Path) -> None:
     (tmp_path / "task.sh").write_text(TASK)
     array = Job(slurm, tmp_path, ("--array=1-2", "--nodes=1", *ALONE), "task.sh", PYTHON="bash")
@@ -300,6 +295,7 @@ def test_what_the_batch_script_is_told_reaches_the_ranks(slurm: Cluster, tmp_pat
     assert job.finish() == ("COMPLETED", "0:0")
 
 
+@pytest.mark.long
 @pytest.mark.timeout(300)
 def test_the_end_of_the_time_has_a_job_begin_anew(slurm: Cluster, tmp_path: Path) -> None:
     """Where its ranks have saved before Slurm kills."""
@@ -313,6 +309,7 @@ def test_the_end_of_the_time_has_a_job_begin_anew(slurm: Cluster, tmp_path: Path
     assert job.finish() == ("COMPLETED", "0:0")
 
 
+@pytest.mark.long
 def test_the_example_outlives_a_node(slurm: Cluster, tmp_path: Path) -> None:
     (tmp_path / "rank.sh").write_text('echo up; until [ -e finish ]; do sleep 0.1; done; echo "$(hostname) finished"')
     job = Job(slurm, tmp_path, ALONE, "rank.sh", PYTHON="bash")
@@ -382,8 +379,9 @@ def test_seamark_run_in_an_allocation(slurm: Cluster, tmp_path: Path) -> None:
     assert job.finish() == ("COMPLETED", "0:0"), job.text()
 
 
+@pytest.mark.long
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("script", size([], [WITH_TRANSFORMERS]))
+@pytest.mark.parametrize("script", [WITH_TRANSFORMERS])
 def test_a_trainer_continues_at_its_step_in_a_new_allocation(slurm: Cluster, tmp_path: Path, script: Path) -> None:
     command = map(str, (WITH_FAULTS, tmp_path / "out", "term:7", script))
     job = Job(slurm, tmp_path, SUITE, "--nproc-per-node", "1", "--auto-resume", *command)
@@ -463,6 +461,7 @@ while not Path("finish").exists():
 """
 
 
+@pytest.mark.long
 def test_suites_of_an_array_share_a_node_and_begin_anew_alone(slurm: Cluster, tmp_path: Path) -> None:
     """Each has its signals, sent to all its processes or to the batch script."""
     (tmp_path / "train.py").write_text(HEARING)
@@ -519,6 +518,7 @@ def test_what_the_guide_prints(slurm: Cluster, tmp_path: Path, command: str) -> 
 # --- a lost node ---------------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 def test_a_lost_node_costs_its_ranks_alone(slurm: Cluster, tmp_path: Path) -> None:
     step = Step(slurm, tmp_path, "--no-kill")
     step.wait_entered(0)

@@ -14,8 +14,8 @@ from support.standalone import wait_for
 from support.suite import free_ports
 
 pytestmark = [
+    pytest.mark.long,
     pytest.mark.inprocess,
-    pytest.mark.proof,
     pytest.mark.waits,
 ]
 

@@ -94,6 +94,7 @@ def test_who_is_told_that_its_host_goes_away_ends_and_does_not_restart_in_proces
         assert (failure["kind"], failure["cause"]["kind"], failure["cause"]["status"]) == ("lost", "exit", 143)
 
 
+@pytest.mark.long
 def test_a_worker_of_a_fork_server_that_dies_is_known_by_its_batch(tmp_path: Path) -> None:
     with run_of(tmp_path, "--poison", "57", "--crash", "--start", "forkserver") as run:
 
@@ -104,7 +105,7 @@ def test_a_worker_of_a_fork_server_that_dies_is_known_by_its_batch(tmp_path: Pat
     assert first["batch"] >= 0, first
 
 
-@pytest.mark.parametrize("start", ["fork", "forkserver"])
+@pytest.mark.parametrize("start", ["fork", pytest.param("forkserver", marks=pytest.mark.long)])
 def test_a_sample_that_can_t_be_read_is_left_out_alone(tmp_path: Path, start: str) -> None:
     with run_of(tmp_path, "--poison", "57", "--start", start) as run:
         run.finish()

@@ -202,8 +202,8 @@ def test_a_coordinator_whose_host_goes_away_leaves_the_rest_for_its_next_start(
         run.close()
 
 
-@pytest.mark.proof
-@pytest.mark.parametrize("seed", seeds(1, 50))
+@pytest.mark.long
+@pytest.mark.parametrize("seed", seeds(50, 50))
 def test_random_kills_change_nothing_in_the_output(
     two: Suite, inputs: Path, undisturbed: dict[str, Any], tmp_path: Path, seed: int
 ) -> None:

@@ -7,18 +7,22 @@ from pathlib import Path
 
 import pytest
 
+from support.proofs import cases
 from support.released import RELEASED
 from support.stored_trainings import check_stored_training
 from support.torch_versions import needs_fsdp2_on_cpus
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.proof]
 
 
 def stored_trainings() -> Iterator[object]:
-    for path in sorted(RELEASED.glob("*/stored/*.json")):
-        version, kind = path.parents[1].name, path.stem
-        marks = [needs_fsdp2_on_cpus] * ("fsdp" in kind)
-        yield pytest.param(version, kind, marks=marks)
+    """All kinds of the last release. Of each earlier one, the short form has a part."""
+    *earlier, last = sorted(RELEASED.glob("*/stored"))
+    for stored in (*earlier, last):
+        kinds = sorted(path.stem for path in stored.glob("*.json"))
+        for kind in kinds if stored == last else cases(kinds):
+            marks = [needs_fsdp2_on_cpus] if "fsdp" in kind else []
+            yield pytest.param(stored.parent.name, kind, marks=marks)
 
 
 @pytest.mark.parametrize(("version", "kind"), list(stored_trainings()))
@@ -28,7 +32,7 @@ def test_a_stored_training_repeats_no_step_and_ends_with_the_same_weights(
     check_stored_training(tmp_path, version, kind)
 
 
-@pytest.mark.parametrize("kind", ["loop", "bucket", "transformers", "lightning"])
+@pytest.mark.parametrize("kind", cases(["loop", "bucket", "transformers", "lightning"]))
 @pytest.mark.parametrize("version", ["0.5.0", "0.6.0"])
 def test_a_training_of_an_earlier_release_can_be_a_parent(tmp_path: Path, version: str, kind: str) -> None:
     check_stored_training(tmp_path, version, f"auto-resume-{kind}", as_parent=True)

@@ -135,6 +135,7 @@ def home(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return tmp_path_factory.mktemp("u")
 
 
+@pytest.mark.long
 def test_jobs_survive_if_the_cluster_goes_down_before_the_installation(
     home: Path, wheel: Path, torchruns_weights: str
 ) -> None:
@@ -156,6 +157,7 @@ def test_jobs_survive_if_the_installation_comes_first(home: Path, wheel: Path, t
         check_one_planned_restart(cluster.finish(torchruns_weights))
 
 
+@pytest.mark.long
 def test_new_agents_let_the_ranks_of_the_last_release_save(home: Path, wheel: Path, torchruns_weights: str) -> None:
     with busy_cluster(home) as cluster:
         cluster.installation.install(wheel)

@@ -58,6 +58,7 @@ def test_jobs_keep_their_seamark_through_an_installation(wheel: Path, tmp_path: 
     wait_for("the copies to be removed", lambda: not list(made.state.glob("agents/*/jobs/*.code")))
 
 
+@pytest.mark.long
 def test_ranks_without_daemons_keep_their_seamark_through_an_installation(
     wheel: Path, tmp_path: Path, stack: ExitStack
 ) -> None:
