@@ -147,10 +147,12 @@ for name; do
         # With this Lightning, the reference of that test fails without Seamark.
         python -m pytest "${trainers[1]}" -k "not continues_as_it_began"
         python -m pytest tests/integration/auto_resume/test_failures.py -k lightning
+        python -m pytest --long tests/integration/auto_resume/test_failures.py -k lightning
         install transformers==4.57.6
         python -m pip uninstall --quiet --yes kernels peft
         python -m pytest "${trainers[0]}"
         python -m pytest tests/integration/auto_resume/test_failures.py -k transformers
+        python -m pytest --long tests/integration/auto_resume/test_failures.py -k transformers
         on_gpus 2 python -m pytest tests/gpu/test_auto_resume_on_gpus.py -k fsdp1
         # The tokenizers that it pins end at Python 3.13.
         AT_MOST=3.13 install transformers==4.45.2 pytorch-lightning==2.2.5 'setuptools<81'
@@ -163,7 +165,7 @@ for name; do
         python -m pytest "${trainers[@]}"
         # Also under torchrun, this Trainer can't load its own checkpoint to "cpu:0", the default device of several ranks.
         CUDA_VISIBLE_DEVICES='' ACCELERATE_TORCH_DEVICE=cpu \
-            python -m pytest tests/integration/frameworks/test_auto_resume_transformers.py -k change_no_step
+            python -m pytest --long tests/integration/frameworks/test_auto_resume_transformers.py -k change_no_step
         ;;
     *)
         echo "test-frameworks.sh: no set is called $name: give trl, deepspeed, deepspeed-old, torchtitan, megatron, torchao, loggers, oldest or public" >&2

@@ -35,7 +35,7 @@ def part() -> int:
         return 0
 
 
-def cases(names: Iterable[str]) -> list[str]:
+def cases[T](names: Iterable[T]) -> list[T]:
     """All these parameters in the long form. The short one has every fourth, and at least one."""
     names = list(names)
     return names if is_long else names[part() % len(names) :: PARTS]

@@ -105,7 +105,10 @@ finish(model)
 
 @pytest.mark.parametrize(
     ("text", "line"),
-    [(LIGHTNING, "Learner.unlabelled, so a failure would repeat the epoch"), (TRACK, "batches, so a failure would")],
+    [
+        pytest.param(LIGHTNING, "Learner.unlabelled, so a failure would repeat the epoch", marks=pytest.mark.long),
+        (TRACK, "batches, so a failure would"),
+    ],
     ids=["lightning", "track"],
 )
 def test_an_iterator_beside_the_loaders_is_found(trial, tmp_path: Path, script: Path, text: str, line: str) -> None:

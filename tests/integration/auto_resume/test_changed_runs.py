@@ -11,11 +11,13 @@ import psutil
 import pytest
 
 from support.checkout import PROGRAMS
+from support.proofs import size
 from support.spot_machines import result_in
 from support.standalone import SEAMARK, wait_for
 
 SCRIPT = PROGRAMS / "unchanged/changeable.py"
-pytestmark = [pytest.mark.timeout(900), pytest.mark.parametrize("kind", ["loop", "transformers", "lightning"])]
+KINDS = size(["loop"], ["loop", "transformers", "lightning"])
+pytestmark = [pytest.mark.timeout(900), pytest.mark.proof, pytest.mark.parametrize("kind", KINDS)]
 
 
 def rates_in(text):
@@ -94,6 +96,7 @@ def test_a_finished_run_trains_longer_and_survives_a_kill_and_sigterm(tmp_path, 
     assert all(row["loss"] > 0 and row["loss_step"] < step for step, row in rows.items())
 
 
+@pytest.mark.long
 def test_a_rate_a_longer_cosine_schedule_and_skipped_steps_apply_at_the_saved_step(tmp_path, kind):
     code, text = job(tmp_path, [], [kind, "--cosine"], [(10, stop)])
     assert code == 143

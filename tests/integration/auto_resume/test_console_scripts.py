@@ -34,6 +34,7 @@ def test_its_ranks_resume_in_the_same_output_directory(work):
     assert (work / "run0/loss.csv").read_text() == (work / "run1/loss.csv").read_text()
 
 
+@pytest.mark.long
 def test_verify_takes_the_command_and_compares_its_files(work):
     code, output = verify(work, "--auto-resume", *COMMAND)
     assert (code, "60 saved values" in output, "rank 1 killed" in output) == (0, True, True), output

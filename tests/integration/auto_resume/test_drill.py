@@ -11,6 +11,7 @@ import pytest
 
 from support.checkout import PROGRAMS
 from support.failure_suite import ADAPTERS, TIMEOUT, job_of, results, run_job, spans
+from support.proofs import size
 from support.standalone import SEAMARK, standalone
 from support.unchanged_scripts import train_plainly
 
@@ -25,7 +26,8 @@ def without_gpus(monkeypatch) -> None:
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
 
 
-@pytest.mark.parametrize("name", ["custom", "track", "transformers", "lightning"])
+@pytest.mark.proof
+@pytest.mark.parametrize("name", size(["custom"], ["custom", "track", "transformers", "lightning"]))
 def test_a_drill_repeats_eight_steps_and_is_no_failure(tmp_path: Path, name: str) -> None:
     adapter, out = ADAPTERS[name], tmp_path / "out"
     options, script = job_of(adapter, out, "none")
@@ -50,6 +52,7 @@ def test_a_drill_repeats_eight_steps_and_is_no_failure(tmp_path: Path, name: str
     assert first.stop - second.start == 8
 
 
+@pytest.mark.long
 def test_neither_a_later_failure_nor_a_later_job_repeats_the_drill(tmp_path: Path) -> None:
     adapter, out, faults = ADAPTERS["custom"], tmp_path / "out", "update:14,term:30"
     adapter = adapter._replace(options=(*adapter.options, "--drill"))
@@ -60,6 +63,7 @@ def test_neither_a_later_failure_nor_a_later_job_repeats_the_drill(tmp_path: Pat
     assert not re.search(f"{KILLED}|without its drill", second), second
 
 
+@pytest.mark.long
 def test_a_drill_that_differs_is_followed_by_a_replay(tmp_path: Path, monkeypatch) -> None:
     monkeypatch.setenv("HIDDEN_STATE", "1")
     adapter = ADAPTERS["custom"]
@@ -77,6 +81,7 @@ def drilled(home: Path, variant: str, *options: str) -> str:
         return " ".join(run.text().split())
 
 
+@pytest.mark.long
 def test_two_loops_get_one_drill_which_leaves_the_failure_rate_alone(tmp_path: Path) -> None:
     terminal = drilled(tmp_path, "two loops", "--auto-resume", "--restart-policy", "min-healthy")
     assert terminal.count(KILLED) == 1, terminal
@@ -86,11 +91,18 @@ def test_two_loops_get_one_drill_which_leaves_the_failure_rate_alone(tmp_path: P
 @pytest.mark.parametrize(
     ("variant", "options", "text"),
     [
-        ("short", ["--auto-resume"], "the job has ended without its drill"),
-        ("two loops", [], "the job has ended without its drill"),
-        ("internal error", ["--auto-resume"], "there is no drill, because the run is not protected"),
+        pytest.param("short", ["--auto-resume"], "the job has ended without its drill", marks=pytest.mark.long),
+        pytest.param("two loops", [], "the job has ended without its drill", marks=pytest.mark.long),
+        pytest.param(
+            "internal error",
+            ["--auto-resume"],
+            "there is no drill, because the run is not protected",
+            marks=pytest.mark.long,
+        ),
         ("stream", ["--auto-resume"], "there is no drill, because snapshots lack the file steps.gz"),
-        ("wrapper", [], "there is no drill, because the script uses seamark.Wrapper"),
+        pytest.param(
+            "wrapper", [], "there is no drill, because the script uses seamark.Wrapper", marks=pytest.mark.long
+        ),
     ],
 )
 def test_the_terminal_says_once_that_there_is_no_drill(

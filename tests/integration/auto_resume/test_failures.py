@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import importlib.util
 import re
-from collections.abc import Iterator
+from collections.abc import Container, Iterable, Iterator
 from pathlib import Path
 
 import pytest
@@ -22,7 +22,13 @@ NEEDS |= {"torchao-adamw8bit": needs_torchao, "torchao-float8": needs_torchao}
 NEEDS["bitsandbytes"] = pytest.mark.skipif(not importlib.util.find_spec("bitsandbytes"), reason="needs bitsandbytes")
 
 
-@pytest.fixture(params=[pytest.param(name, marks=NEEDS.get(name, ())) for name in ADAPTERS])
+def adapters(names: Iterable[str], short: Container[str] = ()) -> pytest.MarkDecorator:
+    """Those that need a further package are never long, because scripts/test-frameworks.sh runs them."""
+    rows = [pytest.param(name, marks=NEEDS.get(name, () if name in short else pytest.mark.long)) for name in names]
+    return pytest.mark.parametrize("adapter", rows, indirect=True)
+
+
+@pytest.fixture
 def adapter(request, tmp_path_factory, monkeypatch) -> Iterator[Adapter]:
     with contextlib.ExitStack() as stack:
         if request.param == "torchtitan":
@@ -32,10 +38,13 @@ def adapter(request, tmp_path_factory, monkeypatch) -> Iterator[Adapter]:
         yield ADAPTERS[request.param]
 
 
+# The folder smoke has the custom loop.
+@adapters([name for name in ADAPTERS if name != "custom"], short=["track", "fsdp1", "transformers", "lightning"])
 def test_a_run_survives_each_kind_of_failure(tmp_path: Path, adapter: Adapter) -> None:
     check_failures(tmp_path, adapter)
 
 
+@adapters(ADAPTERS)
 def test_a_run_with_hidden_state_is_replayed(tmp_path: Path, adapter: Adapter, monkeypatch) -> None:
     monkeypatch.setenv("HIDDEN_STATE", "1")
     terminal = run_job(tmp_path, adapter, tmp_path / "out", f"update:{adapter.steps // 2 + 3}")

@@ -51,7 +51,14 @@ def plain_texts(home, line):
     return texts_in(home / "plain")
 
 
-@pytest.mark.parametrize(("place", "machine"), [("directory", "new"), ("bucket", "new"), ("bucket", "same")])
+@pytest.mark.parametrize(
+    ("place", "machine"),
+    [
+        pytest.param("directory", "new", marks=pytest.mark.long),
+        ("bucket", "new"),
+        pytest.param("bucket", "same", marks=pytest.mark.long),
+    ],
+)
 def test_a_finished_training_and_the_logs_come_back_from_the_run_directory(tmp_path, request, place, machine):
     location = request.getfixturevalue("bucket") if place == "bucket" else str(tmp_path / "runs")
     options = ("--checkpoint-dir", location, "--copy-outputs")
@@ -64,6 +71,7 @@ def test_a_finished_training_and_the_logs_come_back_from_the_run_directory(tmp_p
     assert LEFT_OUT in terminal
 
 
+@pytest.mark.long
 def test_a_training_that_runs_again_on_a_new_machine_takes_its_line_back(tmp_path, request):
     options = ("--checkpoint-dir", request.getfixturevalue("bucket"))
     line = f"{TRAIN} first | wc -l > count; {TRAIN} second stop"
@@ -73,6 +81,7 @@ def test_a_training_that_runs_again_on_a_new_machine_takes_its_line_back(tmp_pat
     assert texts_in(tmp_path) == plain_texts(tmp_path, line), terminal
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("start", ["spawn", "fork"])
 def test_a_script_that_has_started_its_own_ranks_is_left_out(tmp_path, start):
     line = f"START={start} PORT={free_ports(1)[0]} {TRAIN} first spawn > first.log; {TRAIN} second stop"
@@ -82,6 +91,7 @@ def test_a_script_that_has_started_its_own_ranks_is_left_out(tmp_path, start):
     assert LEFT_OUT in terminal
 
 
+@pytest.mark.long
 def test_each_training_gets_its_own_version_of_a_file_that_a_later_one_has_overwritten(tmp_path):
     line = f"{TRAIN} first best; {TRAIN} other_one; {TRAIN} second best stop"
     run_job(tmp_path, line, code=143)
@@ -89,6 +99,7 @@ def test_each_training_gets_its_own_version_of_a_file_that_a_later_one_has_overw
     assert texts_in(tmp_path) == plain_texts(tmp_path, line), terminal
 
 
+@pytest.mark.long
 @pytest.mark.suite
 def test_all_hosts_leave_out_a_finished_training(tmp_path):
     place = "--nnodes $NNODES --node-rank $NODE_RANK --master-addr $MASTER_ADDR --master-port $MASTER_PORT"

@@ -10,7 +10,7 @@ from recipes.runners import started
 from recipes.trial import Verdict, try_recipe
 from recipes.wide_data import wide_data_of
 
-pytestmark = pytest.mark.timeout(600)
+pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
 SEEDS = {
     "a second Lightning trainer shuffles with the generator of a finished one": 921019,

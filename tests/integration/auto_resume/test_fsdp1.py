@@ -11,7 +11,7 @@ import pytest
 from support.checkout import PROGRAMS
 from support.unchanged_scripts import check_same_training, train_plainly, train_with_faults
 
-pytestmark = pytest.mark.timeout(600)
+pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
 SCRIPT = PROGRAMS / "own_loops" / "with_fsdp1.py"
 PRELOAD = ("--preload", "numpy,torch,torch._dynamo,torch.distributed.fsdp")

@@ -38,7 +38,14 @@ def reach(run: Run, step: int) -> None:
     wait_for(f"step {step}", lambda: f"before step {step};" in run.text() or run.check_alive(), 200)
 
 
-@pytest.mark.parametrize(("checkpoints", "said"), [(5.4, "keeps 2 of its"), (3.4, "keeps 1 of its"), (2.4, "no space")])
+@pytest.mark.parametrize(
+    ("checkpoints", "said"),
+    [
+        pytest.param(5.4, "keeps 2 of its", marks=pytest.mark.long),
+        (3.4, "keeps 1 of its"),
+        pytest.param(2.4, "no space", marks=pytest.mark.long),
+    ],
+)
 def test_a_disk_that_suffices_for_the_script_suffices_with_seamark(
     tmp_path: Path, undisturbed: str, checkpoints: float, said: str
 ) -> None:
@@ -50,6 +57,7 @@ def test_a_disk_that_suffices_for_the_script_suffices_with_seamark(
     assert (tmp_path / "result").read_text() == undisturbed
 
 
+@pytest.mark.long
 def test_checkpoints_give_way_when_another_program_fills_the_disk(tmp_path: Path, undisturbed: str) -> None:
     (hold := tmp_path / "hold-11").touch()
     with disk_of(tmp_path / "d", "30m") as disk, training(tmp_path, disk, "0") as run:
@@ -63,6 +71,7 @@ def test_checkpoints_give_way_when_another_program_fills_the_disk(tmp_path: Path
     assert (tmp_path / "result").read_text() == undisturbed
 
 
+@pytest.mark.long
 def test_a_run_that_began_on_a_full_disk_resumes_from_a_later_checkpoint(tmp_path: Path, undisturbed: str) -> None:
     for step in (1, 5):
         (tmp_path / f"hold-{step}").touch()
@@ -100,6 +109,7 @@ def test_a_failed_save_leaves_nothing_that_hides_the_scripts_checkpoint(tmp_path
     assert (tmp_path / "result").read_text() == undisturbed
 
 
+@pytest.mark.long
 def test_a_state_that_lacks_a_rank_gives_way_to_the_scripts_checkpoint(tmp_path: Path) -> None:
     (hold := tmp_path / "hold-14").touch()
     with disk_of(tmp_path / "d", "30m") as disk:

@@ -65,6 +65,7 @@ def test_a_kill_in_the_only_buffer_resumes_from_the_checkpoint(tmp_path, marks, 
     assert newest.size < 1.1 * (REPLICATED + 2 * OWN)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("copies", [0.5, 2.4], ids=["blocking", "in the background"])
 def test_the_loss_of_all_hosts_in_each_ones_share_of_a_write(copies, tmp_path, marks, plain, monkeypatch):
     set_room(monkeypatch, copies, ranks=1)
@@ -82,6 +83,7 @@ def test_the_loss_of_all_hosts_in_each_ones_share_of_a_write(copies, tmp_path, m
         assert f"continues from step {newest}," in master.text
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("copies", [0.5, 2.2])
 def test_the_ranks_of_a_host_download_each_chunk_once(copies, s3, bucket, marks, plain, monkeypatch):  # noqa: F811
     set_room(monkeypatch, copies, ranks=2)

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from support.proofs import size
+from support.proofs import cases, size
 from support.trials import KILLED, SCRIPT, SCRIPTS, notes, read
 
 LOADERS = ["plain", "workers", "persistent", "stream", "in_place"]
@@ -56,7 +56,7 @@ def program(tmp_path: Path) -> Path:
 
 
 @pytest.mark.proof
-@pytest.mark.parametrize(("way", "kind"), [(way, kind) for way, kinds in WAYS.items() for kind in kinds])
+@pytest.mark.parametrize(("way", "kind"), cases([(way, kind) for way, kinds in WAYS.items() for kind in kinds]))
 def test_each_batch_is_that_of_the_plain_script(trial, tmp_path: Path, program: Path, way: str, kind: str) -> None:
     plain = tmp_path / "plain"
     assert trial(plain, program, way, kind, resumes=False) == 0, read(plain)

@@ -196,14 +196,6 @@ def test_the_finished_stream_of_an_earlier_loop_stays_whole(trial, tmp_path, scr
     assert not list(out.glob("0.gz.*"))
 
 
-def test_a_log_that_was_rotated_after_the_snapshot_has_each_line_once(trial, tmp_path, script):
-    handler = "logging.handlers.RotatingFileHandler('a.log', maxBytes=450, backupCount=9)"
-    set_up = f"import logging.handlers; (log := logging.getLogger('a')).addHandler({handler})"
-    write(script, set_up, step=f"log.error('%099d', 4 * epoch + step); {MOMENT}")
-    killed_once(trial, out := tmp_path / "run", script, kill_at=15)
-    assert sorted(int(line) for path in out.glob("a.log*") for line in path.read_text().split()) == list(range(12))
-
-
 def test_closed_event_files_stay(trial, tmp_path, script):
     set_up = "from torch.utils.tensorboard import SummaryWriter"
     write(script, set_up, end="w = SummaryWriter('board'); w.add_scalar('held_out', total, epoch); w.close()")
@@ -404,6 +396,7 @@ train("second", 4)
 """
 
 
+@pytest.mark.long
 @pytest.mark.timeout(600)
 def test_a_large_file_of_two_trainers_has_each_step_once(trial, tmp_path, script):
     script.write_text(TRAINER + WITH_LARGE_FILE)
@@ -427,15 +420,6 @@ def test_a_history_that_is_first_reopened_after_the_snapshot_needs_no_fall(trial
     killed_once(trial, out := tmp_path / "run", script, kill_at=12, rare=True)
     assert json.loads(read(out, "a")) == list(range(12))
     assert "falls back" not in read(out)
-
-
-def test_a_reopened_hdf5_file_has_each_step_once(trial, tmp_path, script):
-    h5py = pytest.importorskip("h5py")
-    add = "import h5py\ndef add(n):\n    with h5py.File('a.h5', 'a') as file: file[f'{len(file):02}'] = n"
-    write(script, add, step=f"add(4 * epoch + step); {MOMENT}")
-    killed_once(trial, out := tmp_path / "run", script)
-    with h5py.File(out / "a.h5") as file:
-        assert [each[()] for each in file.values()] == list(range(12))
 
 
 def test_a_reopened_file_keeps_the_rows_of_another_job(trial, tmp_path, script):

@@ -83,6 +83,7 @@ def kept_steps(home):
     return [list(steps_in(training))[-1] for training in trainings_in(str(home / "work"))]
 
 
+@pytest.mark.long
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("text", [TRANSFORMERS, LIGHTNING], ids=["transformers", "lightning"])
 def test_a_trainer_begins_a_new_run_beside_the_finished_one(tmp_path, text):
@@ -105,7 +106,7 @@ def test_each_custom_loop_has_a_final_checkpoint_or_the_terminal_says_that_it_ha
     assert (steps.pop("loop-1") < 6, steps) == (True, {"final-1": 6})
 
 
-@pytest.mark.parametrize("option", ["--keep-finished", "--no-keep-finished"])
+@pytest.mark.parametrize("option", [pytest.param("--keep-finished", marks=pytest.mark.long), "--no-keep-finished"])
 def test_a_run_ends_only_when_the_rest_of_its_command_has_succeeded(tmp_path, option):
     (work := tmp_path / "work").mkdir()
     (work / "train.py").write_text(LOOP)

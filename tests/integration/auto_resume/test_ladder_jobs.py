@@ -63,6 +63,7 @@ def test_a_fall_needs_none_of_the_restarts_and_is_told_once(tmp_path, kind, opti
     torch.testing.assert_close(torch.load(tmp_path / "weight"), undisturbed_weight())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("scale", "rungs"),
     [

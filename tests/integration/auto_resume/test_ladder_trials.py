@@ -330,6 +330,7 @@ model.net, optimizer = build()
 """
 
 
+@pytest.mark.long
 def test_a_replayed_trainer_keeps_the_rows_of_an_earlier_one_in_its_table(trial, out, script):
     script.write_text(LIGHTNING.replace("trainer.fit(", f"{WARM_UP}trainer.fit("))
     assert [trial(out, script, kill_at=at) for at in (AFTER_STEP_15, 0, 0)] == [KILLED, FELL, 0], read(out)

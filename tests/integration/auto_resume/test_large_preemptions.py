@@ -42,7 +42,9 @@ def resume(home: Path, plain: str) -> str:
         return run.text()
 
 
-@pytest.mark.parametrize(("setting", "emergency", "ordinary"), [("0", 1, 0), ("1", 0, 1)])
+@pytest.mark.parametrize(
+    ("setting", "emergency", "ordinary"), [("0", 1, 0), pytest.param("1", 0, 1, marks=pytest.mark.long)]
+)
 def test_sigterm_loses_no_step_and_writes_its_state_once(tmp_path, plain, setting, emergency, ordinary):
     with job(tmp_path, "first", f"SEAMARK_PLAIN_CHECKPOINTS={setting}") as run:
         wait_for("step 100", (tmp_path / "reached").exists, 200)
@@ -57,6 +59,7 @@ def test_sigterm_loses_no_step_and_writes_its_state_once(tmp_path, plain, settin
     assert "identical" in resume(tmp_path, plain)
 
 
+@pytest.mark.long
 def test_the_writer_does_not_wait_for_ranks_that_evaluate(tmp_path, plain):
     (tmp_path / "evaluate").touch()
     with job(tmp_path, "first", "SEAMARK_SAVE_TIMEOUT=200") as run:

@@ -37,6 +37,7 @@ def steps_of(home: Path, name: str) -> list[int]:
     return list(map(int, (home / "out" / f"{name}.steps").read_text().split()))
 
 
+@pytest.mark.long
 def test_a_nested_torchrun_in_a_pipe(tmp_path: Path) -> None:
     # The pipe hides each failure of torchrun from the shell.
     command = [*TORCHRUN, "--standalone", "--local-addr", "127.0.0.1", "--nproc-per-node", "2", *map(str, CUSTOM_LOOP)]
@@ -44,17 +45,19 @@ def test_a_nested_torchrun_in_a_pipe(tmp_path: Path) -> None:
     assert "faster if Seamark starts the ranks" in terminal
 
 
+@pytest.mark.long
 def test_the_ranks_of_another_launcher_can_destroy_their_group_right_after_a_collective(tmp_path: Path) -> None:
     # Torch 2.6 would deadlock in one of the rounds.
     assert torchrun(LAUNCHED / "short_lived_groups.py", str(tmp_path)).count("has ended") == 2
 
 
-@pytest.mark.parametrize("method", ["spawn", "fork"])
+@pytest.mark.parametrize("method", [pytest.param("spawn", marks=pytest.mark.long), "fork"])
 def test_a_script_that_starts_its_ranks_with_multiprocessing(tmp_path: Path, method: str) -> None:
     script = [LAUNCHED / "spawning.py", method]
     assert "faster" not in check_kills_and_sigterm(tmp_path, script, [sys.executable, *script])
 
 
+@pytest.mark.long
 def test_each_spawned_rank_keeps_the_dated_log_that_it_opens_before_it_has_a_group(tmp_path: Path) -> None:
     text = (LAUNCHED / "spawning.py").read_text().replace("import sys", "import sys\nimport time")
     text = text.replace("    dist.init", '    log = open(f"{time.time_ns()}-of-{rank}.log", "w")\n    dist.init')
@@ -64,6 +67,7 @@ def test_each_spawned_rank_keeps_the_dated_log_that_it_opens_before_it_has_a_gro
         assert [path.read_text().split() for path in tmp_path.glob(f"out/*-of-{rank}.log")] == [[rank] * 18]
 
 
+@pytest.mark.long
 def test_accelerate_launch(tmp_path: Path) -> None:
     # This is the way in which it starts several processes itself. The script then chooses the processor.
     options = ["--multi_gpu", "--num_processes", "2", "--main_process_port", str(free_ports(1)[0])]
@@ -83,6 +87,7 @@ def test_deepspeed(tmp_path: Path) -> None:
     )
 
 
+@pytest.mark.long
 @pytest.mark.suite
 def test_two_hosts_run_the_command_once_each_and_share_it_with_no_other_job(tmp_path: Path) -> None:
     place = "--nnodes $NNODES --node-rank $NODE_RANK --master-addr $MASTER_ADDR --master-port $MASTER_PORT"
@@ -116,6 +121,7 @@ def test_trainings_in_turn_get_their_own_states_and_the_child_of_a_rank_gets_non
         assert (tmp_path / "out" / name).read_text() == (plain / name).read_text()
 
 
+@pytest.mark.long
 def test_the_second_of_two_spawned_trainings_goes_on_from_its_own_state(tmp_path: Path) -> None:
     script = [LAUNCHED / "spawning.py", "fork", "2"]
     run_with_faults(tmp_path, "update:25", script)
@@ -145,6 +151,7 @@ def test_a_bug_fails_the_job_although_the_command_would_end_with_0(tmp_path: Pat
     assert "launched_programs" not in terminal
 
 
+@pytest.mark.long
 def test_a_start_that_fails_unseen_after_a_fault_is_no_success(tmp_path: Path) -> None:
     # A program that reads a pipe is restarted with its shell.
     terminal = in_shell(tmp_path, f"([ -e only.happened ] && mkdir once || echo | {ALONE} only kill) | cat")
@@ -152,6 +159,7 @@ def test_a_start_that_fails_unseen_after_a_fault_is_no_success(tmp_path: Path) -
     assert steps_of(tmp_path, "only") == [*range(6), *range(5, 10)]
 
 
+@pytest.mark.long
 def test_a_later_job_goes_on_although_the_script_gets_other_arguments(tmp_path: Path) -> None:
     line = f"{ALONE} only bug $$"
     in_shell(tmp_path, line, "--max-restarts", "0", code=1)

@@ -106,7 +106,7 @@ def test_the_lines_of_a_worker_are_there_once(trial, tmp_path, script, method):
     assert read(out, "log.txt").splitlines() == STEPS, read(out)
 
 
-@pytest.mark.parametrize("method", ["spawn", "forkserver"])
+@pytest.mark.parametrize("method", [pytest.param("spawn", marks=pytest.mark.long), "forkserver"])
 def test_the_lines_of_a_worker_that_has_the_hooks_of_a_rank_are_there_once(tmp_path, script, method):
     script.write_text(WITH_WORKER)
     command = [*SEAMARK, "run", "--auto-resume", "--max-restarts", "1", "train.py", method]
@@ -116,6 +116,7 @@ def test_the_lines_of_a_worker_that_has_the_hooks_of_a_rank_are_there_once(tmp_p
     assert read(tmp_path, "log.txt").splitlines() == STEPS, job.stderr
 
 
+@pytest.mark.long
 def test_the_lines_that_two_ranks_echo_are_there_once(tmp_path, script):
     set_up = "import torch.distributed as dist; dist.init_process_group('gloo')"
     kill = "(epoch, step) == (1, 1) and os.environ['TORCHELASTIC_RESTART_COUNT'] == '0' and os.kill(os.getpid(), 9)"

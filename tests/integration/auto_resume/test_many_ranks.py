@@ -11,11 +11,11 @@ import pytest
 
 from support.buckets import free_ports
 from support.checkout import PROGRAMS
-from support.proofs import size
 from support.spot_machines import Machine, job_of_two_hosts, result_in
 
 SCRIPT = PROGRAMS / "own_loops/many_ranks.py"
-HOSTS, PER_HOST = size((3, 2), (8, 8))
+HOSTS = 8
+PER_HOST = 8
 FEW_DESCRIPTORS = "prlimit", "--nofile=256:"
 PATIENCE = 600
 
@@ -36,7 +36,7 @@ def train_after(master, restarts):
     return master.wait(pid, PATIENCE)
 
 
-@pytest.mark.proof
+@pytest.mark.long
 @pytest.mark.timeout(4 * PATIENCE)
 def test_a_kill_a_replaced_host_and_sigterm_change_no_weight(tmp_path, monkeypatch):
     monkeypatch.setenv("OMP_NUM_THREADS", "1")

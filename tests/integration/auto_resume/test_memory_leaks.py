@@ -32,12 +32,14 @@ def test_a_leak_is_named_before_the_first_kill_and_does_not_trap_the_run(tmp_pat
     assert (steps, kept <= 20) == (30, True)
 
 
+@pytest.mark.long
 def test_exceptions_never_cost_the_list(tmp_path: Path) -> None:
     assert run_job(tmp_path, "exception")[0] != 0
     code, terminal = run_job(tmp_path, "none")
     assert (code, LEFT_OUT in terminal, (tmp_path / "result-1").read_text()) == (0, False, "30 30"), terminal
 
 
+@pytest.mark.long
 def test_the_setting_resumes_the_same_run_without_the_list(tmp_path: Path) -> None:
     assert run_job(tmp_path, "exception")[0] != 0
     code, terminal = run_job(tmp_path, "kill", "SEAMARK_LEAVE_OUT=activations")

@@ -126,7 +126,7 @@ def test_a_script_that_compares_paths_keeps_its_best_checkpoint(trial, tmp_path,
     check_same_tree(trial, tmp_path, script)
 
 
-@pytest.mark.parametrize("place", ["samples", "."])
+@pytest.mark.parametrize("place", ["samples", pytest.param(".", marks=pytest.mark.long)])
 def test_a_run_whose_record_is_full_resumes_like_a_short_one(trial, tmp_path, script, place):
     set_up = "os.makedirs('samples'); many = 700"
     step = (
@@ -228,6 +228,7 @@ trainer.fit(Model(), loader, loader)
 """
 
 
+@pytest.mark.long
 def test_a_child_run_of_lightning_in_a_dated_folder_has_the_rows_of_its_parent(trial, tmp_path, script):
     script.write_text(LIGHTNING)
     plain = tmp_path / "plain"

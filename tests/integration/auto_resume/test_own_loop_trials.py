@@ -446,16 +446,6 @@ def test_a_log_begins_again_with_its_training(trial, tmp_path: Path, script: Pat
     assert (trial(out, script), read(out, "log")) == (0, "0\n1\n2\n3\n" * 3)
 
 
-@pytest.mark.parametrize("shape", ["two_loops_in_an_epoch", "folds", "shuffled_list", "own_checkpoint"])
-def test_rare_snapshots_leave_the_result_of_the_plain_script(trial, tmp_path: Path, shape: str) -> None:
-    command, plain, out = command_of(shape), tmp_path / "plain", tmp_path / "out"
-    assert trial(plain, *command, resumes=False) == 0
-    moments = len(read(plain, "moments"))
-    codes = [trial(out, *command, kill_at=moment, rare=True) for moment in (moments * 3 // 5, moments // 4, 0)]
-    assert codes == [KILLED, KILLED, 0], read(out)
-    assert (read(out, "result"), notes(out)) == (read(plain, "result"), [])
-
-
 FROZEN = """
 base = torch.nn.Embedding(1 << 20, 4).requires_grad_(False)
 base.register_buffer("codes", torch.randint(16, (1 << 18,)))

@@ -35,7 +35,10 @@ def test_kills_and_a_sigterm_change_no_step(tmp_path: Path, kind: str, ranks: in
 
 @pytest.mark.parametrize(
     ("kind", "reason"),
-    [("uneven", "a loop has ended on some ranks while the others"), ("probe", "not all ranks train in the loop at")],
+    [
+        pytest.param("uneven", "a loop has ended on some ranks while the others", marks=pytest.mark.long),
+        ("probe", "not all ranks train in the loop at"),
+    ],
 )
 def test_ranks_that_do_not_train_alike_go_on_without_snapshots(tmp_path: Path, kind: str, reason: str) -> None:
     terminal = train_with_faults(tmp_path, "none", [SCRIPT, kind])
@@ -69,6 +72,7 @@ def with_line_after_update(home: Path, line: str) -> list:
     return [home / "train.py", "ddp"]
 
 
+@pytest.mark.long
 def test_a_long_evaluation_of_rank_0_after_the_first_step_costs_no_protection(tmp_path: Path) -> None:
     slow = "if rank == 0 and not os.path.exists('slept'): os.mkdir('slept'); time.sleep(33)"
     assert "is attached" in train_with_faults(tmp_path, "backward:8", with_line_after_update(tmp_path, slow))
@@ -82,6 +86,7 @@ def test_a_bug_in_the_snapshot_of_one_rank_holds_up_no_other(tmp_path: Path) -> 
     assert check_same_training(tmp_path / "out", train_plainly(tmp_path / "plain", [SCRIPT, "ddp"])) == []
 
 
+@pytest.mark.long
 @pytest.mark.timeout(400)
 def test_the_timing_of_steps_adds_no_compilation_to_ddp(tmp_path: Path) -> None:
     recipe = PLAIN | {"parallelism": "ddp", "compile": "yes", "batch_norm": "yes"}

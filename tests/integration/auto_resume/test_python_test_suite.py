@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from support.proofs import size
 from support.standalone import SEAMARK
 from support.trials import SCRIPTS
 
@@ -56,7 +57,8 @@ def plain(tmp_path_factory, folder: Path) -> dict:
     return found
 
 
-@pytest.mark.parametrize("place", ["before", "step 3", "after"])
+@pytest.mark.proof
+@pytest.mark.parametrize("place", size(["step 3"], ["before", "step 3", "after"]))
 def test_the_same_tests_pass_as_under_plain_python(tmp_path: Path, folder: Path, plain: dict, place: str) -> None:
     found = outcome(tmp_path, [*SEAMARK, "run", "--standalone", "--require-resume"], place, folder)
     differing = sorted(name for name in found["failed"].keys() ^ plain["failed"].keys() if not SEES_HOOKS.search(name))

@@ -43,6 +43,7 @@ def test_a_long_rollback_leaves_the_logs_and_rotated_checkpoints_right(tmp_path,
     assert outputs(tmp_path / "work") == plain
 
 
+@pytest.mark.long
 def test_sigterm_for_one_rank_loses_no_step(tmp_path, plain):
     with job(tmp_path, "even", "sigterm") as run:
         assert run.finish(300) == 0, run.text()
@@ -56,7 +57,7 @@ def test_the_search_finds_the_very_step_with_nan(tmp_path):
         assert "step 700 has put NaN or inf into" in " ".join(run.text().split())
 
 
-@pytest.mark.parametrize("kind", ["join", "uneven"])
+@pytest.mark.parametrize("kind", ["join", pytest.param("uneven", marks=pytest.mark.long)])
 def test_a_loop_that_ends_on_one_rank_between_two_votes_does_not_hang(tmp_path, tmp_path_factory, kind):
     with job(tmp_path, kind) as run:
         assert run.finish(300) == 0, run.text()

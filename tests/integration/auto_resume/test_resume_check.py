@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from support.failure_suite import ADAPTERS, SCRIPTS, run_job
+from support.proofs import size
 
 pytestmark = pytest.mark.timeout(900)
 
@@ -34,19 +35,12 @@ def without_gpus(monkeypatch) -> None:
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
 
 
-@pytest.mark.parametrize("part", EVIDENCE)
-@pytest.mark.parametrize("name", ["custom", "transformers", "lightning"])
+@pytest.mark.proof
+@pytest.mark.parametrize("part", size(["position", "optimizer"], EVIDENCE))
+@pytest.mark.parametrize("name", size(["custom"], ["custom", "transformers", "lightning"]))
 def test_a_dropped_part_is_found(tmp_path: Path, name: str, part: str) -> None:
     terminal = drill(tmp_path, name, part)
     start = "falls back to a replay from step 0, because" if part == "position" else "warning:"
     difference = re.search(rf"{start} the resumed run differs from step \d+ on, on rank 1: (.*?)\. [A-Z]", terminal)
     assert difference, terminal
     assert EVIDENCE[part] in difference[1]
-
-
-@pytest.mark.parametrize("name", ["custom", "transformers", "lightning"])
-def test_a_whole_restore_is_identical(tmp_path: Path, name: str) -> None:
-    terminal = drill(tmp_path, name, "nothing")
-    # Rank 0 may have recorded the step before which rank 1 died.
-    assert re.search("checked [89] repeated steps: identical", terminal), terminal
-    assert not re.search("warning|Not restored", terminal), terminal

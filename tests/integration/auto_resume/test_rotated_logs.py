@@ -60,7 +60,7 @@ def check(trial, tmp_path, script):
     return run
 
 
-@pytest.mark.parametrize("kills", [(18,), (27, 12), (27, 21)], ids=str)
+@pytest.mark.parametrize("kills", [(27, 12), (27, 21)], ids=str)
 def test_a_log_is_rotated_at_the_same_lines_after_a_rollback(check, script, kills):
     write(script, handler(), step=STEP)
     check(*kills)

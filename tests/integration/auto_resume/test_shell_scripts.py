@@ -153,6 +153,7 @@ def test_a_later_job_leaves_out_a_finished_training_and_restores_the_logs(tmp_pa
     assert not list(tmp_path.rglob("_seamark*"))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("remover", ["shell", "user"])
 def test_a_finished_training_runs_again_only_if_the_user_removes_its_file(tmp_path: Path, remover: str) -> None:
     line = f"rm -f only.pt; {TRAIN} only; test -e succeeds"
@@ -164,6 +165,7 @@ def test_a_finished_training_runs_again_only_if_the_user_removes_its_file(tmp_pa
     assert (tmp_path / "out/only.pt").exists()
 
 
+@pytest.mark.long
 def test_all_ranks_of_a_launcher_leave_out_a_finished_training(tmp_path: Path) -> None:
     script = shlex.quote(str(LAUNCHED / "printing.py"))
     line = f"{TORCHRUN} {script} first && {TRAIN} second SIGTERM"
@@ -223,6 +225,7 @@ def test_a_later_job_restores_what_the_shell_removes_and_not_what_the_user_has(t
     assert not list(tmp_path.rglob("_seamark*"))
 
 
+@pytest.mark.long
 def test_a_fall_is_no_failure_and_the_shell_does_not_notice_it(tmp_path: Path) -> None:
     line, wanted = epochs_line(tmp_path, "SIGKILL native")
     terminal = " ".join(run_job(tmp_path, line, "--max-restarts", "1").split())
@@ -231,6 +234,7 @@ def test_a_fall_is_no_failure_and_the_shell_does_not_notice_it(tmp_path: Path) -
     assert lines_of(tmp_path, "codes") == ["0"]
 
 
+@pytest.mark.long
 def test_a_refusal_ends_the_job_with_its_code_and_keeps_the_files(tmp_path: Path) -> None:
     line, wanted = epochs_line(tmp_path, "SIGTERM")
     run_job(tmp_path, line, code=143)
@@ -243,7 +247,7 @@ def test_a_refusal_ends_the_job_with_its_code_and_keeps_the_files(tmp_path: Path
     assert epochs_in(tmp_path / "out") == wanted
 
 
-@pytest.mark.parametrize("launcher", ["mp.spawn", "accelerate"])
+@pytest.mark.parametrize("launcher", [pytest.param("mp.spawn", marks=pytest.mark.long), "accelerate"])
 def test_the_ranks_of_a_launcher_below_the_shell_resume_after_a_kill(tmp_path: Path, launcher: str) -> None:
     command = f"{PYTHON} {LAUNCHED / 'spawning.py'} spawn"
     if launcher == "accelerate":

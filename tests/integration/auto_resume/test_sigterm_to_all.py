@@ -9,12 +9,13 @@ import psutil
 import pytest
 
 from support.checkout import PROGRAMS
+from support.proofs import size
 from support.standalone import standalone, torchrun, wait_for
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.proof]
 
 SCRIPT = PROGRAMS / "unchanged" / "with_loader_workers.py"
-START_METHODS = ["fork", "forkserver", "spawn"]
+START_METHODS = size(["forkserver"], ["fork", "forkserver", "spawn"])
 
 
 def weights_in(text):

@@ -10,6 +10,7 @@ import sys
 import pytest
 
 from support.checkout import PROGRAMS
+from support.proofs import size
 from support.standalone import SEAMARK
 
 SCRIPT = str(PROGRAMS / "unchanged/accumulating.py")
@@ -54,7 +55,8 @@ def assert_same_training(text, reference):
     assert not ALARM.search(text)
 
 
-@pytest.mark.parametrize("kind", ["loop", "next", "accelerate", "transformers", "lightning"])
+@pytest.mark.proof
+@pytest.mark.parametrize("kind", size(["loop"], ["loop", "next", "accelerate", "transformers", "lightning"]))
 def test_the_last_line_after_running_out_of_memory_continues_the_training(tmp_path, kind):
     failed = job(tmp_path, [*RUN, "--auto-resume", SCRIPT, kind, *sizes(6, 1)], room=3, code=1)
     program, *arguments = shlex.split(failed.splitlines()[-1])
@@ -64,6 +66,7 @@ def test_the_last_line_after_running_out_of_memory_continues_the_training(tmp_pa
     assert_same_training(continued, plain(tmp_path, kind))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", ["loop", "next"])
 def test_an_edited_configuration_continues_under_the_same_command_and_survives_a_kill(tmp_path, kind):
     command = ["run", "--standalone", "--nproc-per-node=2", "--auto-resume", SCRIPT, kind]
@@ -75,6 +78,7 @@ def test_an_edited_configuration_continues_under_the_same_command_and_survives_a
     assert_same_training(continued, plain(tmp_path, kind))
 
 
+@pytest.mark.long
 def test_a_trainer_that_has_begun_in_the_middle_of_an_epoch_from_its_own_checkpoint(tmp_path):
     reference = plain(tmp_path, "transformers")
     arguments = ["transformers", *sizes(6, 1), f"--checkpoint={tmp_path}/plain/out/checkpoint-10"]
@@ -82,18 +86,21 @@ def test_a_trainer_that_has_begun_in_the_middle_of_an_epoch_from_its_own_checkpo
     assert_same_training(job(tmp_path, shlex.split(failed.splitlines()[-1])[1:], room=3, code=0), reference)
 
 
+@pytest.mark.long
 def test_a_variable_that_counts_batches_is_named(tmp_path):
     failed = job(tmp_path, [*RUN, "--auto-resume", SCRIPT, "counter", *sizes(6, 1)], room=3, code=1)
     continued = job(tmp_path, shlex.split(failed.splitlines()[-1])[1:], room=3, code=0)
     assert "the first update after the resume had only 6 of 12 samples" in continued
 
 
+@pytest.mark.long
 def test_track_continues_in_its_directory(tmp_path):
     failed = job(tmp_path, [*RUN, SCRIPT, "track", *sizes(6, 1)], room=3, code=1)
     assert "halve the batch size and double the gradient accumulation" in failed.splitlines()[-1]
     assert_same_training(job(tmp_path, [*RUN, SCRIPT, "track", *sizes(3, 2)], room=3, code=0), plain(tmp_path, "loop"))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", ["loop", "transformers", "lightning"])
 def test_a_larger_batch_is_the_same_training_only_with_less_accumulation(tmp_path, kind):
     job(tmp_path, [*RUN, "--auto-resume", "--checkpoint-dir=a", SCRIPT, kind, *sizes(3, 2)], room=0, code=1)

@@ -85,7 +85,7 @@ def wait_for_pause(run: Run, seconds: int) -> None:
     wait_for(f"a pause of {seconds} s", lambda: run.check_alive() or f"tries again in {seconds} s" in run.text(), 200.0)
 
 
-@pytest.mark.parametrize("spawns", [False, True])
+@pytest.mark.parametrize("spawns", [False, pytest.param(True, marks=pytest.mark.long)])
 def test_a_job_outlasts_an_outage(tmp_path: Path, source: Source, undisturbed: str, spawns: bool) -> None:
     # One restart would not be enough, if the tries counted.
     with job(tmp_path, source, "--max-restarts", "1", spawns=spawns) as run:
@@ -99,6 +99,7 @@ def test_a_job_outlasts_an_outage(tmp_path: Path, source: Source, undisturbed: s
     assert terminal.count('fetch("scale")') in ((0, 1) if spawns else (1,)), terminal
 
 
+@pytest.mark.long
 def test_a_run_is_stopped_in_a_pause_and_waits_again_in_its_next_job(
     tmp_path: Path, source: Source, undisturbed: str
 ) -> None:
@@ -124,7 +125,9 @@ def test_a_run_is_stopped_in_a_pause_and_waits_again_in_its_next_job(
     assert (tmp_path / "weights").read_text() == undisturbed
 
 
-@pytest.mark.parametrize(("error", "is_broken_at_first"), [(404, False), (502, True)])
+@pytest.mark.parametrize(
+    ("error", "is_broken_at_first"), [(404, False), pytest.param(502, True, marks=pytest.mark.long)]
+)
 def test_no_job_waits_for_a_missing_sample_or_before_it_has_trained(
     tmp_path: Path, source: Source, error: int, is_broken_at_first: bool
 ) -> None:
@@ -134,6 +137,7 @@ def test_no_job_waits_for_a_missing_sample_or_before_it_has_trained(
         assert "outage" not in run.text().replace(str(tmp_path), "").replace(str(PROGRAMS.parents[1]), "")
 
 
+@pytest.mark.long
 def test_a_job_of_a_standing_cluster_is_cancelled_in_a_pause_and_resumed(
     tmp_path: Path, source: Source, undisturbed: str
 ) -> None:
@@ -152,6 +156,7 @@ def test_a_job_of_a_standing_cluster_is_cancelled_in_a_pause_and_resumed(
     assert (tmp_path / "weights").read_text() == undisturbed
 
 
+@pytest.mark.long
 def test_two_hosts_outlast_an_outage_together(tmp_path: Path, source: Source, undisturbed: str) -> None:
     pod = {"PET_NNODES": "2", "PET_MASTER_ADDR": "127.0.0.1", "SEAMARK_INSECURE": "1"}
     pod["PET_MASTER_PORT"] = str(free_ports(1)[0])

@@ -48,7 +48,9 @@ def run(home, *words):
     return printed(home, "run", "--standalone", "--auto-resume", "--max-restarts", "0", *words)
 
 
-@pytest.mark.parametrize("ranks", [TWO_RANKS, LAUNCHER], ids=["own ranks", "launcher"])
+@pytest.mark.parametrize(
+    "ranks", [TWO_RANKS, pytest.param(LAUNCHER, marks=pytest.mark.long)], ids=["own ranks", "launcher"]
+)
 def test_the_ranks_share_a_note_about_their_files(tmp_path, ranks):
     terminal = run(tmp_path, *ranks, "src/train.py")
     assert "attached to the loop at src/train.py:9, and saves to _seamark-" in terminal

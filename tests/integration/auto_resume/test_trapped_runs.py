@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from support.checkout import PROGRAMS
+from support.proofs import size
 from support.standalone import SEAMARK, standalone
 from support.unchanged_scripts import PRELOAD
 
@@ -44,7 +45,8 @@ def follow_advice(home: Path, terminal: str, env: dict[str, str]) -> str:
     return done.stderr
 
 
-@pytest.mark.parametrize("loop", ["custom", "track", "trainer"])
+@pytest.mark.proof
+@pytest.mark.parametrize("loop", size(["custom"], ["custom", "track", "trainer"]))
 def test_the_printed_command_resumes_without_the_likely_variable(tmp_path: Path, loop: str) -> None:
     terminal, env = failed_job(tmp_path, loop, "cache")
     assert TRAPPED in terminal
@@ -54,6 +56,7 @@ def test_the_printed_command_resumes_without_the_likely_variable(tmp_path: Path,
     assert re.search(r"step 1[01]\b", follow_advice(tmp_path, terminal, env))
 
 
+@pytest.mark.long
 def test_without_a_likely_variable_the_printed_command_starts_again(tmp_path: Path) -> None:
     terminal, env = failed_job(tmp_path, "custom", "nameless", "--drill", "--max-restarts", "1")
     assert TRAPPED in terminal
@@ -62,6 +65,7 @@ def test_without_a_likely_variable_the_printed_command_starts_again(tmp_path: Pa
     assert "--from-scratch deletes the earlier run" in follow_advice(tmp_path, terminal, env)
 
 
+@pytest.mark.long
 def test_a_later_job_shows_the_cure_too(tmp_path: Path) -> None:
     failed_job(tmp_path, "custom", "cache", "--max-restarts", "0")
     terminal, env = failed_job(tmp_path, "custom", "cache")
@@ -70,7 +74,7 @@ def test_a_later_job_shows_the_cure_too(tmp_path: Path) -> None:
     follow_advice(tmp_path, terminal, env)
 
 
-@pytest.mark.parametrize("fault", ["bug", "late bug"])
+@pytest.mark.parametrize("fault", ["bug", pytest.param("late bug", marks=pytest.mark.long)])
 def test_an_ordinary_bug_after_a_kill_is_not_blamed_on_the_restore(tmp_path: Path, fault: str) -> None:
     terminal, _ = failed_job(tmp_path, "custom", fault)
     assert "failures without progress" in terminal

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from support.proofs import size
 from support.standalone import standalone
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(600)]
@@ -69,7 +70,8 @@ print("weights", [weight.tolist() for weight in model.parameters()])
 """
 
 
-@pytest.mark.parametrize("compiled", ["method", "function", "backward"])
+@pytest.mark.proof
+@pytest.mark.parametrize("compiled", size(["function"], ["method", "function", "backward"]))
 def test_a_step_without_graph_breaks_resumes_like_plain_python(tmp_path: Path, compiled: str) -> None:
     script = tmp_path / "script.py"
     script.write_text(SCRIPT)

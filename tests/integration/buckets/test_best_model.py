@@ -18,7 +18,7 @@ from support.standalone import SEAMARK
 
 SCRIPT = PROGRAMS / "unchanged/best_model.py"
 PRELOAD = "--preload=numpy,torch,torch._dynamo,transformers.trainer,torch.utils.tensorboard"
-pytestmark = pytest.mark.timeout(1200)
+pytestmark = [pytest.mark.long, pytest.mark.timeout(1200)]
 
 
 @contextlib.contextmanager

@@ -100,7 +100,7 @@ def resume_each_cut(server, tmp_path, script, store):  # noqa: F811
     return steps
 
 
-@pytest.mark.parametrize("earlier_saves", [0, 2], ids=["first", "later"])
+@pytest.mark.parametrize("earlier_saves", [pytest.param(0, marks=pytest.mark.long), 2], ids=["first", "later"])
 def test_a_periodic_checkpoint(server, tmp_path, script, store, earlier_saves):  # noqa: F811
     first = tmp_path / "first"
     for _ in range(earlier_saves):
@@ -113,7 +113,7 @@ def test_a_periodic_checkpoint(server, tmp_path, script, store, earlier_saves): 
     assert earlier_saves <= steps[0] < steps[-1]
 
 
-@pytest.mark.parametrize("earlier_saves", [0, 2], ids=["first", "later"])
+@pytest.mark.parametrize("earlier_saves", [pytest.param(0, marks=pytest.mark.long), 2], ids=["first", "later"])
 def test_an_emergency_checkpoint(server, tmp_path, script, store, earlier_saves):  # noqa: F811
     first = tmp_path / "first"
     for _ in range(earlier_saves):

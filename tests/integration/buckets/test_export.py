@@ -12,6 +12,7 @@ from transformers import LlamaForCausalLM
 from seamarkd.cli.checkpoints import checkpoints
 from seamarkd.remote.errors import CommandError
 from support.checkout import PROGRAMS
+from support.proofs import size
 from support.spot_machines import Machine, saved_steps
 
 
@@ -19,8 +20,9 @@ def command(*words):
     return CliRunner().invoke(checkpoints, list(map(str, words)), catch_exceptions=False)
 
 
+@pytest.mark.proof
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("kind", ["fsdp2", "tp", "ddp"])
+@pytest.mark.parametrize("kind", size(["fsdp2"], ["fsdp2", "tp", "ddp"]))
 def test_the_weights_of_a_stopped_job(bucket, tmp_path, kind):
     location = bucket if kind == "fsdp2" else str(tmp_path / "saves")
     with Machine(

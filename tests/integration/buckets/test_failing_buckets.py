@@ -18,6 +18,7 @@ def result():
     return result_in(torchrun(SCRIPT))
 
 
+@pytest.mark.long
 def test_training_and_a_restart_go_on_while_the_server_is_away_for_a_minute_or_denies_access(s3, bucket, result):
     with Machine(bucket) as machine:
         machine.train(15)

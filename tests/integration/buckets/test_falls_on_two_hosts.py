@@ -42,6 +42,7 @@ def two_machines(place, bucket, script):
         yield [stack.enter_context(Machine(bucket, script=(script,), **as_host(host, job, place))) for host in HOSTS]
 
 
+@pytest.mark.long
 @pytest.mark.timeout(400)
 def test_new_machines_replay_the_run_with_its_files(tmp_path, bucket, s3, monkeypatch):
     refusal = can_have_machines()

@@ -10,6 +10,7 @@ import pytest
 import torch
 
 from seamark._storage.catalog import steps_in, trainings_in
+from support.proofs import size
 from support.spot_machines import Machine
 
 pytestmark = pytest.mark.timeout(600)
@@ -77,7 +78,8 @@ def check_final_state(machine, bucket, tmp_path):
     assert torch.load(tmp_path / "weights.pt")["table"].unique().tolist() == [12.0]
 
 
-@pytest.mark.parametrize("ending", ["return", "break", "_exit"])
+@pytest.mark.proof
+@pytest.mark.parametrize("ending", size(["break"], ["return", "break", "_exit"]))
 def test_the_script_goes_on_and_the_job_ends_with_the_state_of_the_last_step(bucket, s3, script, tmp_path, ending):
     with contextlib.ExitStack() as stack:
         with final_write_held(s3):
@@ -90,6 +92,7 @@ def test_the_script_goes_on_and_the_job_ends_with_the_state_of_the_last_step(buc
             assert [saved.is_complete for saved in steps_in(loop)] == [True]
 
 
+@pytest.mark.long
 def test_a_kill_during_the_write_has_it_repeated(bucket, s3, script, tmp_path):
     with contextlib.ExitStack() as stack:
         with final_write_held(s3):
@@ -109,6 +112,7 @@ def test_a_machine_that_is_lost_during_the_write_leaves_the_run_unfinished(bucke
         check_final_state(machine, bucket, tmp_path)
 
 
+@pytest.mark.long
 def test_without_room_for_a_copy_the_script_waits(bucket, s3, script, tmp_path):
     seen = []
     with Machine(bucket, "--env=SEAMARK_SNAPSHOT_MEGABYTES=1", script=(script,), ranks=1, every=None) as machine:

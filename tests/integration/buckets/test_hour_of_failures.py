@@ -36,13 +36,15 @@ from seamark._objects.chunks import DamagedObject
 from seamark._storage.catalog import trainings_in
 from support.checkout import PROGRAMS
 from support.machines import can_have_machines
-from support.proofs import SEED, size
+from support.proofs import SEED
 from support.requirements import require
 from support.spot_machines import HOSTS, Machine, as_host, job_of_two_hosts, run_under_torchrun, vanish
 from support.standalone import SEAMARK, descendants_of
 
 MODEL = "sentence-transformers/all-MiniLM-L6-v2"
-SECONDS, STEPS, PAUSE = size((0, 250, 2), (3600, 750, 4))
+SECONDS = 3600
+STEPS = 750
+PAUSE = 4
 SCRIPT = (PROGRAMS / "unchanged/fine_tuning.py", f"--model={MODEL}", f"--steps={STEPS}", f"--pause={PAUSE}")
 MASTER, OTHER = HOSTS
 MB = 1e6
@@ -60,10 +62,9 @@ def schedule(rng):
     first = [(kind, rng.choice(HOSTS)) for kind in ("kill", "long_silence")]
     first += [("bucket_outage", None), ("loss", OTHER)]
     second = [("loss", MASTER)]
-    if SECONDS:
-        first += [(kind, host) for kind in ("kill", "short_silence") for host in HOSTS]
-        first += [("long_silence", 1 - first[1][1]), ("preemption", OTHER), ("loss", OTHER)]
-        second += [("loss", MASTER), ("bucket_outage", None), *2 * [("kill", host) for host in HOSTS]]
+    first += [(kind, host) for kind in ("kill", "short_silence") for host in HOSTS]
+    first += [("long_silence", 1 - first[1][1]), ("preemption", OTHER), ("loss", OTHER)]
+    second += [("loss", MASTER), ("bucket_outage", None), *2 * [("kill", host) for host in HOSTS]]
     rng.shuffle(first)
     rng.shuffle(second)
     # A preemption leaves a checkpoint. Before the first one, a lost machine would take its files with it.
@@ -167,11 +168,11 @@ class Cloud(contextlib.ExitStack):
         self.short_silence(host, 45)
 
     def bucket_outage(self, _):
-        """In the long form, it begins amid a checkpoint, and lasts longer than a request is retried."""
+        """It begins amid a checkpoint, and lasts longer than a request is retried."""
         self.s3.requests = []
-        self.wait(lambda: not SECONDS or any(re.search("/(data|chunks)/", path) for _, path in self.s3.requests))
+        self.wait(lambda: any(re.search("/(data|chunks)/", path) for _, path in self.s3.requests))
         self.s3.fault = lambda *_: 503
-        self.wait_until(self.now() + size(20, 130))
+        self.wait_until(self.now() + 130)
         self.s3.fault = lambda *_: None
 
 
@@ -235,7 +236,7 @@ def pretrained(tmp_path, monkeypatch):
     shutil.rmtree(tmp_path / "hub")
 
 
-@pytest.mark.proof
+@pytest.mark.long
 @pytest.mark.alone  # On a crowded machine, a preempted host runs out of its time to save, and loses its files.
 @pytest.mark.timeout(SECONDS + 3600)
 @pytest.mark.usefixtures("pretrained")
@@ -290,10 +291,8 @@ def check_growth(place):
         print(f"{owner}, {name}: {levels}")
         if name == "memfd MB":
             assert 2 * STATE / MB <= max(levels) <= ROOM / MB, "the host should hold two copies, and no more"
-        # A short run ends before its snapshots and checkpoints have taken all their room.
-        if SECONDS:
-            assert len(levels) >= 8
-            early, late = levels[: len(levels) // 2], levels[-(len(levels) // 3) :]
-            if statistics.median(late) > max(early) + SLACK[name]:
-                grown.append((owner, name, levels))
+        assert len(levels) >= 8
+        early, late = levels[: len(levels) // 2], levels[-(len(levels) // 3) :]
+        if statistics.median(late) > max(early) + SLACK[name]:
+            grown.append((owner, name, levels))
     assert not grown

@@ -42,6 +42,7 @@ def preempted_at(location, *script):
     return saved_steps(location)[-1].step
 
 
+@pytest.mark.long
 def test_a_job_that_is_stopped_in_its_setup_names_the_step_in_a_bucket(s3, bucket, script):
     step = preempted_at(bucket, script)
     with Machine(bucket, *SLOW_SETUP, script=(script,), ranks=1, every=None) as machine:
@@ -56,6 +57,7 @@ def test_a_job_that_is_stopped_in_its_setup_names_the_step_in_a_bucket(s3, bucke
         assert f"not known whether {bucket} has a checkpoint" in machine.text.splitlines()[-1]
 
 
+@pytest.mark.long
 def test_a_tracked_job_that_is_stopped_at_once_names_the_step(tmp_path):
     loop = "run = seamark.track(os.environ['SEAMARK_CHECKPOINT_DIR'], model=model, optimizer=optimizer)\n"
     (script := tmp_path / "train.py").write_text(f"{SCRIPT}import seamark\n{loop}{LOOP.replace('range', 'run.steps')}")
@@ -69,7 +71,7 @@ def test_a_tracked_job_that_is_stopped_at_once_names_the_step(tmp_path):
         assert f"the newest saved state is step {saved_steps(location)[-1].step} in {location}\n" in machine.text
 
 
-@pytest.mark.parametrize("which", ["as it was", "with this job's arguments"])
+@pytest.mark.parametrize("which", ["as it was", pytest.param("with this job's arguments", marks=pytest.mark.long)])
 def test_the_commands_for_a_run_with_other_arguments_continue_it(tmp_path, script, which):
     location = str(tmp_path / "the saves")
     step = preempted_at(location, script, "--note", NOTE, "--size", "1")
@@ -88,6 +90,7 @@ def test_the_commands_for_a_run_with_other_arguments_continue_it(tmp_path, scrip
         assert not (machine.home / "ran").exists()
 
 
+@pytest.mark.long
 def test_a_run_with_other_arguments_is_named_once(tmp_path, script):
     location = str(tmp_path / "saves")
     preempted_at(location, script, "--note", "first")

@@ -5,6 +5,7 @@ import socket
 import pytest
 
 from support.buckets import KEY, SECRET, configured, free_ports
+from support.proofs import size
 from support.spot_machines import SCRIPT, Machine, result_in, saved_steps
 from support.standalone import torchrun
 
@@ -34,7 +35,8 @@ def test_a_job_says_that_it_waits_and_resumes_when_the_bucket_is_back(s3, bucket
         assert machine.text.count("can be reached again") == 1
 
 
-@pytest.mark.parametrize("part", ["/record-", "/probe-", "/000000"])
+@pytest.mark.proof
+@pytest.mark.parametrize("part", size(["/000000"], ["/record-", "/probe-", "/000000"]))
 def test_an_outage_while_a_job_resumes_ends_the_job_with_2_and_keeps_the_state(s3, bucket, monkeypatch, part):
     with Machine(bucket, ranks=1, every="never") as machine:
         machine.train(3)
@@ -57,6 +59,7 @@ def test_an_outage_while_a_job_resumes_ends_the_job_with_2_and_keeps_the_state(s
     assert [each.step for each in saved_steps(bucket)] == [each.step for each in saved]
 
 
+@pytest.mark.long
 def test_every_host_exits_with_2_if_the_server_never_answers():
     with socket.create_server(("127.0.0.1", 0)) as silent:
         access = {"AWS_ACCESS_KEY_ID": KEY, "AWS_SECRET_ACCESS_KEY": SECRET, "AWS_REGION": "us-east-1"}

@@ -55,7 +55,14 @@ def newest_copy_on(machine):
 
 
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize(("storage", "lost"), [("bucket", 1), ("directory", 1), ("bucket", 0)])
+@pytest.mark.parametrize(
+    ("storage", "lost"),
+    [
+        ("bucket", 1),
+        pytest.param("directory", 1, marks=pytest.mark.long),
+        pytest.param("bucket", 0, marks=pytest.mark.long),
+    ],
+)
 def test_the_new_host_resumes_from_the_copy_with_the_files_of_torchrun(tmp_path, storage, lost, request, monkeypatch):
     """Host 0 has the daemons, so after its loss the copy reaches the next job as an emergency checkpoint."""
     refusal = can_have_machines()

@@ -109,6 +109,7 @@ def check_resume(machine, expected, after):
     assert "warning" not in machine.text
 
 
+@pytest.mark.long
 def test_a_replacement_gets_its_state_from_the_memory_of_a_neighbour(tmp_path, bucket, script, gate, expected):
     refusal = can_have_machines()
     require(not refusal, refusal)
@@ -157,6 +158,7 @@ def is_read_of_chunk(method, path):
     return method == "GET" and re.search(r"/loop-1/chunks/.*/\d{6}$", path) is not None
 
 
+@pytest.mark.long
 def test_a_prefetch_that_is_cut_off_leaves_the_rest_to_the_restore(bucket, s3, script, gate, expected):
     step = stop_after_some_steps(bucket, script)
     gate.touch()
@@ -176,6 +178,7 @@ def test_a_prefetch_that_is_cut_off_leaves_the_rest_to_the_restore(bucket, s3, s
         check_resume(machine, expected, after=step)
 
 
+@pytest.mark.long
 def test_a_new_job_reads_no_tensor_in_a_directory_after_its_setup(tmp_path, script, gate, expected):
     step = stop_after_some_steps(tmp_path / "saves", script)
     gate.touch()
@@ -188,6 +191,7 @@ def test_a_new_job_reads_no_tensor_in_a_directory_after_its_setup(tmp_path, scri
         check_resume(machine, expected, after=step)
 
 
+@pytest.mark.long
 def test_the_prefetched_tensors_give_way_to_a_setup_that_needs_the_memory(tmp_path, script, gate, expected):
     require(can_mock_containers(), "needs root")
     step = stop_after_some_steps(tmp_path / "saves", script)

@@ -30,7 +30,7 @@ def files_with_secrets(directory):
     return {str(path.relative_to(directory)) for path in files if path.is_file() and pattern.search(path.read_bytes())}
 
 
-@pytest.mark.parametrize("place", ["bucket", "directory"])
+@pytest.mark.parametrize("place", ["bucket", pytest.param("directory", marks=pytest.mark.long)])
 def test_no_secret_is_stored_or_printed_and_the_job_resumes_with_a_renewed_one(place, request, tmp_path):
     location = request.getfixturevalue("bucket") if place == "bucket" else str(tmp_path / "saves")
     (login := tmp_path / "login").write_text(f"{MARK}File\n")

@@ -65,6 +65,7 @@ def test_a_replay_that_is_stopped_does_not_give_its_files_to_the_newest_state(tm
         assert (machine.home / "losses-0.txt").read_text() == (tmp_path / "losses-0.txt").read_text()
 
 
+@pytest.mark.long
 @pytest.mark.timeout(400)
 def test_a_host_that_is_lost_before_its_large_file_is_stored_gets_its_files_again(tmp_path, script, bucket, s3):
     refusal = can_have_machines()

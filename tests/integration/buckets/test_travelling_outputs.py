@@ -76,6 +76,7 @@ def test_the_last_machine_has_the_files_of_an_undisturbed_run(bucket, undisturbe
     }
 
 
+@pytest.mark.long
 @pytest.mark.timeout(400)
 def test_a_resume_keeps_another_file_that_has_the_name_of_its_log(bucket, tmp_path, monkeypatch):
     monkeypatch.setenv("OUT", str(out := tmp_path / "out"))
@@ -92,6 +93,7 @@ def test_a_resume_keeps_another_file_that_has_the_name_of_its_log(bucket, tmp_pa
     assert [int(row.split(",")[0]) for row in (out / "rank-0.csv").read_text().split()] == list(range(1, 301))
 
 
+@pytest.mark.long
 @pytest.mark.timeout(600)
 def test_a_new_run_gets_the_files_of_its_parent_and_takes_them_to_the_next_machine(bucket, undisturbed, monkeypatch):
     monkeypatch.setenv("STEPS", "25")
@@ -124,7 +126,10 @@ def test_deleting_a_finished_run_does_not_hide_the_run_after_it(bucket):
 
 
 @pytest.mark.timeout(400)
-@pytest.mark.parametrize(("part", "what"), [("/outputs/", "its last upload"), ("/final-1/", "its final checkpoint")])
+@pytest.mark.parametrize(
+    ("part", "what"),
+    [("/outputs/", "its last upload"), pytest.param("/final-1/", "its final checkpoint", marks=pytest.mark.long)],
+)
 def test_an_outage_after_the_script_has_ended_gives_exit_code_2(s3, bucket, monkeypatch, part, what):
     monkeypatch.setenv("STEPS", "20")
     monkeypatch.setenv("SEAMARK_BUCKET_TIMEOUT", "1")
@@ -136,6 +141,7 @@ def test_an_outage_after_the_script_has_ended_gives_exit_code_2(s3, bucket, monk
         assert what in machine.text
 
 
+@pytest.mark.long
 @pytest.mark.timeout(400)
 def test_a_job_whose_last_upload_fails_has_not_succeeded_and_the_next_stores_the_end(s3, bucket, monkeypatch):
     monkeypatch.setenv("STEPS", "20")

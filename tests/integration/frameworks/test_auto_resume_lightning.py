@@ -6,11 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from support.proofs import size
 from support.unchanged_scripts import UNCHANGED, check_same_training, train_plainly, train_with_faults
 from support.verifying import verify
 
-pytestmark = [pytest.mark.inprocess, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.long, pytest.mark.inprocess, pytest.mark.timeout(600)]
 
 SCRIPT = UNCHANGED / "with_lightning.py"
 FAULTS = "backward:3,save:6,update:12,evaluation:18"
@@ -19,8 +18,7 @@ PRELOAD = ("--preload", "numpy,torch,torch._dynamo,torch.distributed.fsdp,lightn
 """Cheaper for two cores than a spare process for each rank that imports these."""
 
 
-@pytest.mark.proof
-@pytest.mark.parametrize("kind", size(["ddp"], ["ddp", "fsdp2", "tensor", "gan pytorch_lightning"]))
+@pytest.mark.parametrize("kind", ["ddp", "fsdp2", "tensor", "gan pytorch_lightning"])
 def test_kills_and_a_sigterm_change_no_step_no_log_and_no_checkpoint(tmp_path: Path, kind: str) -> None:
     command, faults = [SCRIPT, *kind.split()], f"{FAULTS},term:20"
     terminal = train_with_faults(tmp_path, faults, command, *PRELOAD, code=143)
@@ -32,8 +30,7 @@ def test_kills_and_a_sigterm_change_no_step_no_log_and_no_checkpoint(tmp_path: P
     assert not list(tmp_path.glob("out/_seamark*"))
 
 
-@pytest.mark.proof
-@pytest.mark.parametrize("kind", size([], ["ddp", "fsdp2", "tensor"]))
+@pytest.mark.parametrize("kind", ["ddp", "fsdp2", "tensor"])
 def test_verify_finds_equal_bits(tmp_path: Path, kind: str) -> None:
     code, output = verify(tmp_path, "--nproc-per-node", "2", "--auto-resume", *PRELOAD, SCRIPT, kind)
     assert code == 0, output

@@ -23,8 +23,8 @@ pytestmark = [pytest.mark.inprocess, pytest.mark.timeout(600)]
 WITH_PEFT = pytest.param("peft", marks=pytest.mark.skipif(not importlib.util.find_spec("peft"), reason="needs PEFT"))
 
 
-@pytest.mark.proof
-@pytest.mark.parametrize("kind", size([""], ["", WITH_PEFT]))
+@pytest.mark.long
+@pytest.mark.parametrize("kind", ["", WITH_PEFT])
 def test_kills_and_a_sigterm_change_no_step_no_log_and_no_checkpoint(tmp_path: Path, kind: str) -> None:
     command, faults = [WITH_TRANSFORMERS, *kind.split()], "backward:3,evaluation:5,update:6,save:10,term:12"
     terminal = train_with_faults(tmp_path, faults, command, *PRELOAD, code=143)

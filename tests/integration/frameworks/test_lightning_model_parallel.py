@@ -9,7 +9,7 @@ import pytest
 from support.standalone import FRAMEWORKS, standalone
 from support.torch_versions import needs_fsdp2_on_cpus
 
-pytestmark = pytest.mark.inprocess
+pytestmark = [pytest.mark.long, pytest.mark.inprocess]
 
 SCRIPT = """
 import os, pathlib, torch, seamark

@@ -71,6 +71,7 @@ def test_a_job_that_is_told_to_end_saves_its_last_step(tmp_path: Path) -> None:
     assert max(steps(names_in(tmp_path / "out/ckpt"), ".done")) == last + 2
 
 
+@pytest.mark.long
 @needs_fsdp2_on_cpus
 def test_a_model_continues_with_another_number_of_shards(tmp_path: Path) -> None:
     digests = []
@@ -86,6 +87,7 @@ def test_a_model_continues_with_another_number_of_shards(tmp_path: Path) -> None
     assert len(set(digests)) == 1
 
 
+@pytest.mark.long
 @pytest.mark.timeout(300)
 @needs_fsdp2_on_cpus
 def test_lost_hosts_take_their_memory_with_them(tmp_path: Path) -> None:

@@ -29,7 +29,6 @@ PAUSE = 0.2
 """Seconds in each step, so that the ranks cost little while the test prepares the next fault."""
 
 pytestmark = [pytest.mark.suite, needs_fsdp2_on_cpus, pytest.mark.proof, pytest.mark.timeout(600 + 120 * LOSSES)]
-only_long = pytest.mark.skipif(size(True, False), reason="needs a job of its own, so only --long runs it")
 
 
 class Hosts(MortalHosts):
@@ -188,7 +187,7 @@ def test_a_cancellation_and_the_same_command_repeat_no_step(history: History) ->
     assert restart.after.has_state_of(restart.before.run)
 
 
-@only_long
+@pytest.mark.long
 def test_what_the_lost_hosts_have_saved_is_divided_among_fewer_ranks(history: History, tmp_path: Path) -> None:
     on_three = history.others["all lost"].after
     arguments = (str(tmp_path / "out"), "--directory", str(history.home / "left"))
@@ -201,7 +200,7 @@ def test_what_the_lost_hosts_have_saved_is_divided_among_fewer_ranks(history: Hi
     assert start.has_state_of(on_three.run)
 
 
-@only_long
+@pytest.mark.long
 def test_a_pipeline_on_fewer_ranks_is_refused_with_the_name_of_the_object(hosts: Hosts, tmp_path: Path) -> None:
     def is_refused(run: Run) -> None:
         assert run.finish(PATIENCE) == 3, run.text()

@@ -25,12 +25,17 @@ def plain(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.mark.timeout(2 * TIMEOUT)
-@pytest.mark.parametrize(("kinds", "wrapper"), [(KINDS, ()), (KINDS[:2], ("--wrapped",))], ids=["alone", "wrapped"])
+@pytest.mark.parametrize(
+    ("kinds", "wrapper"),
+    [(KINDS, ()), pytest.param(KINDS[:2], ("--wrapped",), marks=pytest.mark.long)],
+    ids=["alone", "wrapped"],
+)
 def test_kills_change_no_bit_and_repeat_at_most_one_step(plain: Path, tmp_path: Path, kinds, wrapper) -> None:
     faults = ("--faults", str(FAULTS), "--seed", str(SEED))
     check(plain, kinds, *train_tracked(tmp_path, *kinds, *LENGTH, *faults, *wrapper, timeout=TIMEOUT))
 
 
+@pytest.mark.long
 @pytest.mark.timeout(2 * TIMEOUT)
 def test_the_same_holds_without_any_option_or_variable(plain: Path, tmp_path: Path, monkeypatch) -> None:
     monkeypatch.delenv("OMP_NUM_THREADS")

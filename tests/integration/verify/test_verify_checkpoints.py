@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from support.proofs import cases
+from support.proofs import size
 from support.standalone import FRAMEWORKS
 from support.torch_versions import with_skips
 from support.verifying import check
@@ -26,17 +26,18 @@ WITH_FRAMEWORKS = ["trainer", "with_lightning", "lightning_plateau", "lightning_
 
 
 @pytest.mark.proof
-@pytest.mark.parametrize("name", with_skips(cases(OWN)))
+@pytest.mark.parametrize("name", with_skips(size(["usual"], OWN)))
 def test_own_checkpoints(tmp_path: Path, name: str) -> None:
     options = ("--checkpoint-dir", str(tmp_path / "ckpt"))
     check(tmp_path, "with_checkpoints.py", name, 0, "EQUAL bit by bit", *OWN[name], options=options)
 
 
+@pytest.mark.long
 def test_a_script_that_is_not_deterministic_gets_a_tolerance(tmp_path: Path) -> None:
     check(tmp_path, "with_checkpoints.py", "not_deterministic", 0, "EQUAL within the tolerance", "3 steps repeated")
 
 
-@pytest.mark.proof
-@pytest.mark.parametrize("name", cases(WITH_FRAMEWORKS))
+@pytest.mark.long
+@pytest.mark.parametrize("name", WITH_FRAMEWORKS)
 def test_frameworks(tmp_path: Path, name: str) -> None:
     check(tmp_path, "with_frameworks.py", name, 0, "EQUAL bit by bit", options=FRAMEWORKS)

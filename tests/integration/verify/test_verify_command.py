@@ -9,7 +9,6 @@ import pytest
 import torch
 
 from seamark._verifying.guard import has_landlock
-from support.proofs import size
 from support.standalone import wait_for
 from support.verifying import TRAININGS, verify, verifying
 
@@ -74,9 +73,9 @@ def test_data_is_read_and_checkpoints_are_neither_continued_nor_overwritten(tmp_
     assert contents(tmp_path) == before
 
 
+@pytest.mark.long
 @pytest.mark.timeout(400)
-@pytest.mark.proof
-@pytest.mark.parametrize("training", size(["with_live.py own_seed"], ["with_live.py own_seed", "with_track.py plain"]))
+@pytest.mark.parametrize("training", ["with_live.py own_seed", "with_track.py plain"])
 def test_the_saved_state_of_an_earlier_run_is_not_continued(tmp_path: Path, training: str) -> None:
     name, function = training.split()
     words = ("--nproc-per-node", "2", TRAININGS / name, function)

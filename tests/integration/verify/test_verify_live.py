@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from support.proofs import cases
+from support.proofs import size
 from support.torch_versions import with_skips
 from support.verifying import check
 
@@ -45,12 +45,12 @@ REFUSED = {
 
 
 @pytest.mark.proof
-@pytest.mark.parametrize("name", with_skips(cases(EQUAL)))
+@pytest.mark.parametrize("name", with_skips(size(["for_days"], EQUAL)))
 def test_equal(tmp_path: Path, name: str) -> None:
     check(tmp_path, "with_live.py", name, 0, "all ranks killed", "EQUAL bit by bit", *EQUAL[name])
 
 
 @pytest.mark.proof
-@pytest.mark.parametrize("name", cases(REFUSED))
+@pytest.mark.parametrize("name", size(["step_outside_commit"], REFUSED))
 def test_refused(tmp_path: Path, name: str) -> None:
     check(tmp_path, "with_live.py", name, *REFUSED[name], "FAILED without any kill")

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from support.proofs import cases
+from support.proofs import size
 from support.verifying import check
 
 pytestmark = [pytest.mark.inprocess, pytest.mark.timeout(400)]
@@ -36,13 +36,13 @@ FROM_MEMORY = {
 
 
 @pytest.mark.proof
-@pytest.mark.parametrize("name", cases(WITH_CHECKPOINTS))
+@pytest.mark.parametrize("name", size(["forgotten_optimizer"], WITH_CHECKPOINTS))
 def test_with_checkpoints(tmp_path: Path, name: str) -> None:
     check(tmp_path, "with_checkpoints.py", name, 1, WITH_CHECKPOINTS[name])
 
 
 @pytest.mark.proof
-@pytest.mark.parametrize("name", cases(FROM_MEMORY))
+@pytest.mark.parametrize("name", size(["with_live.py best_in_a_variable"], FROM_MEMORY))
 def test_with_a_state_in_memory(tmp_path: Path, name: str) -> None:
     script, _, arguments = name.partition(" ")
     check(tmp_path, script, arguments, 1, FROM_MEMORY[name])

@@ -37,7 +37,12 @@ for inputs in torch.utils.data.DataLoader(torch.randn(400, 8), 4, shuffle=True):
 @pytest.mark.parametrize(
     ("kind", "verdict", "result"),
     [
-        ("right", r"checked \d repeated steps: same batches and RNG state", "NOT SHOWN: two runs without kills"),
+        pytest.param(
+            "right",
+            r"checked \d repeated steps: same batches and RNG state",
+            "NOT SHOWN: two runs without kills",
+            marks=pytest.mark.long,
+        ),
         ("forgets", "the resumed run differs .* another optimizer state", "DIFFERENT after 3 of 3 kills"),
     ],
 )

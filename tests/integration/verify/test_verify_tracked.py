@@ -6,7 +6,6 @@ from pathlib import Path
 
 import pytest
 
-from support.proofs import cases
 from support.torch_versions import with_skips
 from support.verifying import check
 
@@ -22,9 +21,9 @@ EQUAL = {
 }
 
 
-@pytest.mark.proof
+@pytest.mark.long
 @pytest.mark.timeout(400)  # Without a preload, each new rank imports torch.
-@pytest.mark.parametrize("name", with_skips(cases(EQUAL)))
+@pytest.mark.parametrize("name", with_skips(EQUAL))
 def test_equal(tmp_path: Path, name: str) -> None:
     options, *sentences = EQUAL[name]
     check(tmp_path, "with_track.py", name, 0, "EQUAL bit by bit", *sentences, options=options)
