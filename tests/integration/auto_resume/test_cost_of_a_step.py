@@ -3,11 +3,9 @@
 import pytest
 
 from support.counted_steps import check_that_steps_only_count
-from support.proofs import size
 
 
-@pytest.mark.proof
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("loop", size(["own"], ["own", "track", "trainer", "lightning"]))
+@pytest.mark.parametrize("loop", ["own", "track", "trainer", "lightning"])
 def test_a_step_only_counts(tmp_path, loop):
     check_that_steps_only_count(tmp_path, loop, "cpu", ranks=2)

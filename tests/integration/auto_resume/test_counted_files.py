@@ -72,11 +72,7 @@ def outputs_in(home):
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(
     ("trainer", "has_last_state"),
-    [
-        pytest.param(TRANSFORMERS, True, marks=pytest.mark.long),
-        (LIGHTNING, True),
-        pytest.param(LIGHTNING, False, marks=pytest.mark.long),
-    ],
+    [(TRANSFORMERS, True), (LIGHTNING, True), (LIGHTNING, False)],
     ids=["transformers", "lightning", "lightning without its last state"],
 )
 def test_two_trainers_number_their_samples_as_in_one_pass(trial, tmp_path, trainer, has_last_state):
@@ -102,7 +98,6 @@ def test_two_trainers_number_their_samples_as_in_one_pass(trial, tmp_path, train
     assert outputs_in(out) == outputs_in(plain), read(out)
 
 
-@pytest.mark.long
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("trainer", [TRANSFORMERS, LIGHTNING], ids=["transformers", "lightning"])
 def test_a_replay_of_two_trainers_numbers_their_samples_as_in_one_pass(trial, tmp_path, trainer):

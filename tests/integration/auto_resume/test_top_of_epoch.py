@@ -50,7 +50,7 @@ def stop_and_resume(home: Path, kind: str) -> tuple[str, str]:
         return first, " ".join(run.text().split())
 
 
-@pytest.mark.parametrize("kind", ["ddp", pytest.param("fsdp", marks=pytest.mark.long)])
+@pytest.mark.parametrize("kind", ["ddp", "fsdp"])
 def test_the_top_has_its_first_weights_and_no_step_is_lost(tmp_path, plain, kind):
     first, second = stop_and_resume(tmp_path, kind)
     assert "no finished step is lost" in first
@@ -59,7 +59,6 @@ def test_the_top_has_its_first_weights_and_no_step_is_lost(tmp_path, plain, kind
     assert tops_in(second) == {top for top in plain(kind) if top.startswith(("TOP 2", "TOP 3"))}
 
 
-@pytest.mark.long
 def test_an_obstacle_leads_both_ranks_to_the_anchor(tmp_path, plain):
     (tmp_path / "obstacle").touch()
     first, second = stop_and_resume(tmp_path, "ddp")
