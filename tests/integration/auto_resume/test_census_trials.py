@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from seamark._base.ladder import Rung
+from support.proofs import cases
 from support.trials import KILLED, SCRIPTS, read, tree
 
 PROGRAM = SCRIPTS / "beside_the_loop.py"
@@ -46,7 +47,8 @@ def obstacles_at_kill(trial, home: Path, variant: str, moment: int) -> list[list
     return obstacles
 
 
-@pytest.mark.parametrize("variant", OBSTACLES)
+@pytest.mark.proof
+@pytest.mark.parametrize("variant", cases(OBSTACLES))
 def test_an_obstacle_gets_the_highest_rung_that_is_right(trial, tmp_path: Path, variant: str) -> None:
     name, rung = OBSTACLES[variant]
     obstacles = obstacles_at_kill(trial, tmp_path, variant, 15)
@@ -54,12 +56,14 @@ def test_an_obstacle_gets_the_highest_rung_that_is_right(trial, tmp_path: Path, 
     assert max(found for _, found, _ in obstacles) == rung, obstacles
 
 
-@pytest.mark.parametrize("variant", ["bound_next", "thread_feeds", "stream_of_run"])
+@pytest.mark.proof
+@pytest.mark.parametrize("variant", cases(["bound_next", "thread_feeds", "stream_of_run"]))
 def test_the_first_snapshot_has_had_its_census(trial, tmp_path: Path, variant: str) -> None:
     obstacles_at_kill(trial, tmp_path, variant, 3)
 
 
-@pytest.mark.parametrize("variant", HARMLESS)
+@pytest.mark.proof
+@pytest.mark.parametrize("variant", cases(HARMLESS))
 def test_what_a_resume_restores_or_does_not_need_is_no_obstacle(trial, tmp_path: Path, variant: str) -> None:
     assert obstacles_at_kill(trial, tmp_path, variant, 15) == []
     assert "resumed from step" in read(tmp_path / "out")

@@ -8,6 +8,7 @@ import pytest
 import torch
 
 from seamark._storage.catalog import steps_in, trainings_in
+from support.proofs import cases
 from support.trials import ABORTED, IMPORTS, KILLED, read
 
 SCRIPT = f"""\
@@ -119,26 +120,29 @@ def test_a_finished_run_trains_longer(home, plain, parent, step):
     assert outputs.items() <= (home.files("out") | copies).items()
 
 
+@pytest.mark.proof
 @pytest.mark.parametrize(
     ("before", "after"),
-    [
-        ({}, {"lr": 0.002}),
-        ({"schedule": "StepLR(optimizer, 2)"}, {"schedule": "StepLR(optimizer, 2)", "lr": 0.5}),
-        ({"schedule": "OneCycleLR(optimizer, 0.1, 13)"}, {"schedule": "OneCycleLR(optimizer, 0.1, 30)"}),
-        (
-            {"schedule": "LambdaLR(optimizer, lambda n: 1 - n / 20)"},
-            {"schedule": "LambdaLR(optimizer, lambda n: 1 - n / 40)"},
-        ),
-        *(
-            tuple({"schedule": text.format(length)} for length in (9, 20))
-            for text in (
-                "SequentialLR(optimizer, [LinearLR(optimizer), CosineAnnealingLR(optimizer, {})], [3])",
-                "ChainedScheduler([LinearLR(optimizer), CosineAnnealingLR(optimizer, {})])",
-                "MultiStepLR(optimizer, [{} // 2])",
-            )
-        ),
-        tuple({"schedule": "ReduceLROnPlateau(optimizer, patience=2)", "lr": rate} for rate in (0.02, 0.04)),
-    ],
+    cases(
+        [
+            ({}, {"lr": 0.002}),
+            ({"schedule": "StepLR(optimizer, 2)"}, {"schedule": "StepLR(optimizer, 2)", "lr": 0.5}),
+            ({"schedule": "OneCycleLR(optimizer, 0.1, 13)"}, {"schedule": "OneCycleLR(optimizer, 0.1, 30)"}),
+            (
+                {"schedule": "LambdaLR(optimizer, lambda n: 1 - n / 20)"},
+                {"schedule": "LambdaLR(optimizer, lambda n: 1 - n / 40)"},
+            ),
+            *(
+                tuple({"schedule": text.format(length)} for length in (9, 20))
+                for text in (
+                    "SequentialLR(optimizer, [LinearLR(optimizer), CosineAnnealingLR(optimizer, {})], [3])",
+                    "ChainedScheduler([LinearLR(optimizer), CosineAnnealingLR(optimizer, {})])",
+                    "MultiStepLR(optimizer, [{} // 2])",
+                )
+            ),
+            tuple({"schedule": "ReduceLROnPlateau(optimizer, patience=2)", "lr": rate} for rate in (0.02, 0.04)),
+        ]
+    ),
 )
 def test_a_new_schedule_applies_at_the_saved_step(home, plain, before, after):
     assert home.run(kill_at=IN_SECOND_EPOCH, **before) == KILLED

@@ -69,6 +69,7 @@ def outputs_in(home):
     return sorted(os.fspath(path) for path in paths if not any("seamark" in part for part in path.parts))
 
 
+@pytest.mark.long
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(
     ("trainer", "has_last_state"),
@@ -98,6 +99,7 @@ def test_two_trainers_number_their_samples_as_in_one_pass(trial, tmp_path, train
     assert outputs_in(out) == outputs_in(plain), read(out)
 
 
+@pytest.mark.long
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("trainer", [TRANSFORMERS, LIGHTNING], ids=["transformers", "lightning"])
 def test_a_replay_of_two_trainers_numbers_their_samples_as_in_one_pass(trial, tmp_path, trainer):

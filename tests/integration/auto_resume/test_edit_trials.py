@@ -4,6 +4,7 @@ import re
 
 import pytest
 
+from support.proofs import cases
 from support.trials import ABORTED, IMPORTS, KILLED, read
 
 SCRIPT = f"""\
@@ -86,17 +87,20 @@ def resumed_step(home):
     return int(re.search(r"resumed from step (\d+)", read(home))[1])
 
 
+@pytest.mark.proof
 @pytest.mark.parametrize(
     ("kind", "ending", "rare"),
-    [
-        ("by hand", "SIGTERM", False),
-        ("by hand", "crash", False),
-        ("averaged model", "SIGTERM", True),
-        ("averaged model", "kill", False),
-        ("averaged dict", "SIGTERM", False),
-        ("clamp", "kill", False),
-        ("closure", "crash", False),
-    ],
+    cases(
+        [
+            ("by hand", "SIGTERM", False),
+            ("by hand", "crash", False),
+            ("averaged model", "SIGTERM", True),
+            ("averaged model", "kill", False),
+            ("averaged dict", "SIGTERM", False),
+            ("clamp", "kill", False),
+            ("closure", "crash", False),
+        ]
+    ),
 )
 def test_an_edit_that_acts_from_the_update_on_is_refused(trial, script, tmp_path, kind, ending, rare):
     home = tmp_path / "run"
@@ -116,7 +120,10 @@ def test_an_edit_that_acts_from_the_update_on_is_refused(trial, script, tmp_path
     assert_equals_plain(home)
 
 
-@pytest.mark.parametrize(("kind", "ending"), [("by hand", "crash"), ("averaged dict", "SIGTERM"), ("closure", "kill")])
+@pytest.mark.proof
+@pytest.mark.parametrize(
+    ("kind", "ending"), cases([("by hand", "crash"), ("averaged dict", "SIGTERM"), ("closure", "kill")])
+)
 def test_a_harmless_edit_is_checked_and_repeats_few_steps(trial, script, tmp_path, kind, ending):
     home = tmp_path / "run"
     end_first_job(trial, home, script, kind, ending)
@@ -127,7 +134,8 @@ def test_a_harmless_edit_is_checked_and_repeats_few_steps(trial, script, tmp_pat
     assert_equals_plain(home)
 
 
-@pytest.mark.parametrize("kind", ["by hand", "clamp", "closure"])
+@pytest.mark.proof
+@pytest.mark.parametrize("kind", cases(["by hand", "clamp", "closure"]))
 def test_without_an_edit_no_step_is_repeated_after_sigterm(trial, script, tmp_path, kind):
     home = tmp_path / "run"
     end_first_job(trial, home, script, kind, "SIGTERM")

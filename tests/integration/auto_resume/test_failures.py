@@ -39,7 +39,7 @@ def adapter(request, tmp_path_factory, monkeypatch) -> Iterator[Adapter]:
 
 
 # The folder smoke has the custom loop.
-@adapters([name for name in ADAPTERS if name != "custom"], short=["track", "fsdp1", "transformers", "lightning"])
+@adapters([name for name in ADAPTERS if name != "custom"], short=["fsdp1", "transformers", "lightning"])
 def test_a_run_survives_each_kind_of_failure(tmp_path: Path, adapter: Adapter) -> None:
     check_failures(tmp_path, adapter)
 

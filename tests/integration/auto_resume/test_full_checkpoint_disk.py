@@ -91,6 +91,7 @@ def test_a_run_that_began_on_a_full_disk_resumes_from_a_later_checkpoint(tmp_pat
     assert (tmp_path / "result").read_text() == undisturbed
 
 
+@pytest.mark.long
 def test_a_failed_save_leaves_nothing_that_hides_the_scripts_checkpoint(tmp_path: Path, undisturbed: str) -> None:
     (hold := tmp_path / "hold-14").touch()
     with disk_of(tmp_path / "d", "30m") as disk:

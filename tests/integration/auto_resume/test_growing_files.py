@@ -5,6 +5,7 @@ import gzip
 import pytest
 
 from seamark._base.environment import CHECKPOINT_DIR
+from support.proofs import cases
 from support.trials import ABORTED, KILLED, read, write
 
 IN_TURN = """\
@@ -76,7 +77,8 @@ CHILDREN = {
 ADD = "def add(n):\n    with open('log.txt', 'a') as file:\n        print('child', n, file=file)\n"
 
 
-@pytest.mark.parametrize("child", CHILDREN)
+@pytest.mark.proof
+@pytest.mark.parametrize("child", cases(CHILDREN))
 def test_the_lines_of_a_child_are_there_once(trial, tmp_path, script, child):
     set_up = f"import subprocess\n{ADD}" + "log = open('log.txt', 'a')" * ("open file" in child)
     write(script, set_up, step=f"n = 4 * epoch + step; {CHILDREN[child]}; torch.no_grad()(model[0])(torch.ones(4))")

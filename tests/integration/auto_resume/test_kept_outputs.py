@@ -8,6 +8,7 @@ import zipfile
 
 import pytest
 
+from support.proofs import cases
 from support.trials import ABORTED, KILLED, check_same_tree, leave_on_disk, notes, read, tree, write
 
 # The forward pass is a moment for a kill, between a step's write and the next snapshot.
@@ -253,8 +254,9 @@ def write_reopened(script, kind):
     )
 
 
+@pytest.mark.proof
 @pytest.mark.parametrize("room", [{}, {"SEAMARK_SNAPSHOT_MEGABYTES": "0"}], ids=["from a snapshot", "from step 0"])
-@pytest.mark.parametrize("kind", REOPENED)
+@pytest.mark.parametrize("kind", cases(REOPENED))
 def test_a_reopened_file_in_the_working_directory_has_each_step_once(trial, tmp_path, script, kind, room):
     write_reopened(script, kind)
     out = tmp_path / "run"
@@ -263,8 +265,9 @@ def test_a_reopened_file_in_the_working_directory_has_each_step_once(trial, tmp_
     assert not list(out.glob("a.*"))
 
 
+@pytest.mark.proof
 @pytest.mark.parametrize("kill_at", [3, 11, 15])
-@pytest.mark.parametrize("kind", REOPENED)
+@pytest.mark.parametrize("kind", cases(REOPENED))
 def test_a_reopened_file_of_two_loops_has_each_step_once(trial, tmp_path, script, kind, kill_at):
     script.write_text(
         "import gzip, json, os, torch, zipfile\nfrom pathlib import Path\nfrom parts import build, update\n"
@@ -303,8 +306,9 @@ IN_PLACE = {kind: ("", *each) for kind, each in REOPENED.items()} | {
 }
 
 
+@pytest.mark.proof
 @pytest.mark.parametrize("kills", [(13,), (13, 5), (13, 11)], ids=str)
-@pytest.mark.parametrize("kind", IN_PLACE)
+@pytest.mark.parametrize("kind", cases(IN_PLACE))
 def test_a_file_has_each_step_once_if_a_stream_has_an_earlier_loop_replayed(trial, tmp_path, script, kind, kills):
     set_up, add, numbers_in = IN_PLACE[kind]
     set_up += "\nlog = gzip.open('b.gz', 'wt')"

@@ -106,7 +106,8 @@ def test_each_custom_loop_has_a_final_checkpoint_or_the_terminal_says_that_it_ha
     assert (steps.pop("loop-1") < 6, steps) == (True, {"final-1": 6})
 
 
-@pytest.mark.parametrize("option", [pytest.param("--keep-finished", marks=pytest.mark.long), "--no-keep-finished"])
+@pytest.mark.long
+@pytest.mark.parametrize("option", ["--keep-finished", "--no-keep-finished"])
 def test_a_run_ends_only_when_the_rest_of_its_command_has_succeeded(tmp_path, option):
     (work := tmp_path / "work").mkdir()
     (work / "train.py").write_text(LOOP)

@@ -50,7 +50,9 @@ def undisturbed_weight():
     return model.weight.data
 
 
-@pytest.mark.parametrize(("kind", "options"), [("unchanged", ["--auto-resume"]), ("wrapped", [])])
+@pytest.mark.parametrize(
+    ("kind", "options"), [("unchanged", ["--auto-resume"]), pytest.param("wrapped", [], marks=pytest.mark.long)]
+)
 def test_a_fall_needs_none_of_the_restarts_and_is_told_once(tmp_path, kind, options):
     (script := tmp_path / "train.py").write_text(SCRIPT)
     options = [*options, "--nproc-per-node", "2", "--max-restarts", "1"]

@@ -5,6 +5,7 @@ import json
 
 import pytest
 
+from support.proofs import cases
 from support.trials import ABORTED, KILLED, read, write
 
 MOMENT = "torch.no_grad()(model[0])(torch.ones(4))"
@@ -18,7 +19,10 @@ def last_code(trial, out, script, **order):
     return next(code for _ in range(4) if (code := trial(out, script, **order)) in (0, 1, ABORTED))
 
 
-@pytest.mark.parametrize("update", ["a[n] += 1", "a[n : n + 1] = a[n : n + 1] + 1", "part = a[n : n + 1]; part += 1"])
+@pytest.mark.proof
+@pytest.mark.parametrize(
+    "update", cases(["a[n] += 1", "a[n : n + 1] = a[n : n + 1] + 1", "part = a[n : n + 1]; part += 1"])
+)
 def test_an_array_that_steps_add_to_stops_a_long_run(trial, tmp_path, script, update):
     write(script, AFTER_AN_HOUR + ARRAY, step=f"n = 4 * epoch + step; {update}; {MOMENT}")
     out = tmp_path / "run"

@@ -75,6 +75,7 @@ def test_accelerate_launch(tmp_path: Path) -> None:
     assert "faster if Seamark starts the ranks" in terminal
 
 
+@pytest.mark.long
 def test_lightning_starts_its_own_processes(tmp_path: Path) -> None:
     check_kills_and_sigterm(tmp_path, [sys.executable, UNCHANGED / "with_lightning.py", "ddp", "two"])
 

@@ -5,6 +5,7 @@ import subprocess
 
 import pytest
 
+from support.proofs import cases
 from support.standalone import SEAMARK
 from support.trials import KILLED, read, write
 
@@ -28,7 +29,8 @@ def test_the_lines_of_a_shell_are_there_once_and_the_users_stay(trial, tmp_path,
     assert not list(out.glob("log.txt.*"))
 
 
-@pytest.mark.parametrize("kills", [(3,), (6, 3), (18, 9)], ids=str)
+@pytest.mark.proof
+@pytest.mark.parametrize("kills", cases([(3,), (6, 3), (18, 9)]), ids=str)
 @pytest.mark.parametrize(
     ("set_up", "step"),
     [
@@ -106,7 +108,8 @@ def test_the_lines_of_a_worker_are_there_once(trial, tmp_path, script, method):
     assert read(out, "log.txt").splitlines() == STEPS, read(out)
 
 
-@pytest.mark.parametrize("method", [pytest.param("spawn", marks=pytest.mark.long), "forkserver"])
+@pytest.mark.long
+@pytest.mark.parametrize("method", ["spawn", "forkserver"])
 def test_the_lines_of_a_worker_that_has_the_hooks_of_a_rank_are_there_once(tmp_path, script, method):
     script.write_text(WITH_WORKER)
     command = [*SEAMARK, "run", "--auto-resume", "--max-restarts", "1", "train.py", method]

@@ -10,6 +10,7 @@ import pytest
 
 from seamarkd.cli import stored_runs
 from support.curves import curves_in
+from support.proofs import cases
 from support.trials import KILLED, check_same_tree, leave_on_disk, read, write
 
 MOMENT = "torch.no_grad()(model[0])(torch.ones(4))"
@@ -38,7 +39,8 @@ def stored(tmp_path):
     return sorted(path[2:] for path, entry in run.outputs[0].entries.items() if entry.kind != "directory")
 
 
-@pytest.mark.parametrize("module", NATIVE_WRITERS)
+@pytest.mark.proof
+@pytest.mark.parametrize("module", cases(NATIVE_WRITERS))
 def test_what_a_native_writer_puts_into_the_working_directory_travels(trial, tmp_path, script, travels, module):
     if not importlib.util.find_spec(module.partition(".")[0]):
         pytest.skip(f"needs {module}")
@@ -108,13 +110,16 @@ def test_a_log_with_a_random_name_stays_one_file(trial, tmp_path, script):
     assert [len(path.read_text().split()) for path in out.glob("*.csv")] == [12]
 
 
+@pytest.mark.proof
 @pytest.mark.parametrize(
     ("name", "holder"),
-    [
-        ("uuid.uuid4().hex", "out = folder"),
-        ("time.time_ns()", "out = [Path(folder)][0]"),
-        ("uuid.uuid4().hex", "class Settings: places = {'out': [folder]}\nout = None"),
-    ],
+    cases(
+        [
+            ("uuid.uuid4().hex", "out = folder"),
+            ("time.time_ns()", "out = [Path(folder)][0]"),
+            ("uuid.uuid4().hex", "class Settings: places = {'out': [folder]}\nout = None"),
+        ]
+    ),
 )
 def test_a_script_that_compares_paths_keeps_its_best_checkpoint(trial, tmp_path, script, name, holder):
     set_up = f"folder = f'runs/{{{name}}}'; os.makedirs(folder); best = ''\n{holder}"

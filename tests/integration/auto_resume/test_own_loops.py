@@ -79,6 +79,7 @@ def test_a_long_evaluation_of_rank_0_after_the_first_step_costs_no_protection(tm
     assert check_same_training(tmp_path / "out", train_plainly(tmp_path / "plain", [SCRIPT, "ddp"]))[0] < 8
 
 
+@pytest.mark.long
 def test_a_bug_in_the_snapshot_of_one_rank_holds_up_no_other(tmp_path: Path) -> None:
     bug = "if rank == epoch == 1: seamark._state.variables.variables.Variables.packed = None"
     terminal = train_with_faults(tmp_path, "none", with_line_after_update(tmp_path, bug))

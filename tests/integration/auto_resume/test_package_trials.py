@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 
 from seamark._auto.loops import packages
+from support.proofs import cases
 from support.trials import ABORTED, KILLED, notes, read
 
 SET_UP = """\
@@ -162,7 +163,8 @@ def test_the_rewritten_code_of_a_package_is_no_data_of_the_run(trial, tmp_path, 
     assert entry.name not in record.read_text()
 
 
-@pytest.mark.parametrize("name", TRAININGS)
+@pytest.mark.proof
+@pytest.mark.parametrize("name", cases(TRAININGS))
 def test_a_training_in_a_package_resumes_with_the_plain_result(trial, tmp_path, script, name):
     install(script, TRAININGS[name])
     assert trial(plain := tmp_path / "plain", script, resumes=False) == 0, read(plain)

@@ -51,6 +51,7 @@ def test_sigterm_for_one_rank_loses_no_step(tmp_path, plain):
     assert outputs(tmp_path / "work") == plain
 
 
+@pytest.mark.long
 def test_the_search_finds_the_very_step_with_nan(tmp_path):
     with job(tmp_path, "even", "nan") as run:
         assert run.finish(300) != 0

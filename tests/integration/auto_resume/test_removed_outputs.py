@@ -3,6 +3,7 @@
 import pytest
 
 from seamark._auto.run.held_files import MOST_FILES
+from support.proofs import cases
 from support.standalone import standalone
 from support.trials import ABORTED, KILLED, check_same_tree, read, write
 
@@ -24,7 +25,8 @@ SCRIPTS = {
 }
 
 
-@pytest.mark.parametrize("kind", SCRIPTS)
+@pytest.mark.proof
+@pytest.mark.parametrize("kind", cases(SCRIPTS))
 def test_the_tree_is_that_of_an_undisturbed_run(trial, tmp_path, script, kind):
     set_up, step, end = SCRIPTS[kind]
     write(script, set_up, step=step, end=end)
@@ -79,6 +81,7 @@ dist.destroy_process_group()
 """
 
 
+@pytest.mark.long
 def test_one_rank_removes_the_files_of_both(tmp_path):
     (script := tmp_path / "train.py").write_text(TWO_RANKS)
     with standalone(tmp_path, "--auto-resume", "--nproc-per-node", "2", script=script) as run:

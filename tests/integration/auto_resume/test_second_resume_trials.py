@@ -5,6 +5,7 @@ from pathlib import Path
 import pytest
 
 from seamark._base.environment import RESTART_ALL_EXIT_CODE as RESTARTS
+from support.proofs import cases
 from support.trials import ABORTED, KILLED, read, tree
 
 SCRIPT = """\
@@ -216,14 +217,17 @@ def test_noise_in_the_last_bits_stops_no_harmless_edit(trial, out, script, resta
     assert restarts_freely or "losses within" in read(out)
 
 
+@pytest.mark.proof
 @pytest.mark.parametrize(
     ("leaves", "codes"),
-    [
-        ("{}['table']", [FAILED, RESTARTS, 0]),
-        ("os.remove('none')", [FAILED, RESTARTS, 0]),
-        ("sys.exit(2)", [2, RESTARTS, 0]),
-        ("sys.exit()", [RESTARTS, 0]),
-    ],
+    cases(
+        [
+            ("{}['table']", [FAILED, RESTARTS, 0]),
+            ("os.remove('none')", [FAILED, RESTARTS, 0]),
+            ("sys.exit(2)", [2, RESTARTS, 0]),
+            ("sys.exit()", [RESTARTS, 0]),
+        ]
+    ),
 )
 def test_a_resume_that_ends_in_a_repeated_step_falls(trial, out, script, leaves, codes):
     write(script, top=f"if is_cold: open('wrong.bin', 'wb').close(); {leaves}")
@@ -233,14 +237,17 @@ def test_a_resume_that_ends_in_a_repeated_step_falls(trial, out, script, leaves,
     check_like_plain_python(trial, out, script)
 
 
+@pytest.mark.proof
 @pytest.mark.parametrize(
     ("setup", "error"),
-    [
-        ("", "torch.OutOfMemoryError('CUDA out of memory')"),
-        ("", "OSError(errno.ENOSPC, 'full')"),
-        ("", "torch.distributed.DistBackendError('NCCL')"),
-        ("ladder.LONGEST_REPLAY = 0", "KeyError('no rung is left')"),
-    ],
+    cases(
+        [
+            ("", "torch.OutOfMemoryError('CUDA out of memory')"),
+            ("", "OSError(errno.ENOSPC, 'full')"),
+            ("", "torch.distributed.DistBackendError('NCCL')"),
+            ("ladder.LONGEST_REPLAY = 0", "KeyError('no rung is left')"),
+        ]
+    ),
 )
 def test_a_real_fault_in_a_repeated_step_takes_no_rung(trial, out, script, setup, error):
     write(script, setup, top=f"if os.path.exists('../fault'): raise {error}")

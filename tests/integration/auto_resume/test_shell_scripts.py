@@ -141,6 +141,7 @@ def steps_in(home: Path, name: str) -> list[str]:
     return list(dict.fromkeys(lines))
 
 
+@pytest.mark.long
 def test_a_later_job_leaves_out_a_finished_training_and_restores_the_logs(tmp_path: Path) -> None:
     line = f"{TRAIN} first SIGKILL | tee first.log; {TRAIN} second SIGTERM > second.log"
     run_job(tmp_path, line, code=143)

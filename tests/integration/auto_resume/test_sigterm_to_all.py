@@ -52,6 +52,7 @@ def test_a_step_that_waits_for_a_worker_is_finished_and_saved(start_method, refe
         assert weights_in(run.text()) == reference
 
 
+@pytest.mark.long
 @pytest.mark.timeout(400)
 @pytest.mark.parametrize("start_method", START_METHODS)
 def test_a_script_terminates_its_processes_as_under_plain_python(start_method):

@@ -13,6 +13,7 @@ import zipfile
 import pytest
 
 from seamark._base.environment import AUTO_RESUME
+from support.proofs import cases
 from support.standalone import SEAMARK
 from support.trials import KILLED, read, write
 
@@ -71,7 +72,8 @@ WRITERS = {
 LIBRARIES = {"hdf5": "h5py", "parquet": "pyarrow"}
 
 
-@pytest.mark.parametrize("kind", WRITERS)
+@pytest.mark.proof
+@pytest.mark.parametrize("kind", cases(WRITERS))
 def test_a_file_that_the_script_never_closes_is_stored_whole(trial, tmp_path, script, variables, kind):
     if kind in LIBRARIES:
         pytest.importorskip(LIBRARIES[kind])

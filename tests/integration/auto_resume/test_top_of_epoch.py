@@ -11,7 +11,7 @@ from support.checkout import PROGRAMS
 from support.standalone import standalone, torchrun, wait_for
 
 SCRIPT = PROGRAMS / "own_loops/evaluating_first.py"
-pytestmark = pytest.mark.timeout(500)
+pytestmark = [pytest.mark.long, pytest.mark.timeout(500)]
 
 
 def tops_in(output: str) -> set[str]:

@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 
 from seamark._base.environment import RESTART_ALL_EXIT_CODE
+from support.proofs import cases
 from support.trials import KILLED, notes, read
 
 SETUP = """\
@@ -68,7 +69,8 @@ def check_resumes(trial, home: Path, script: Path, loops: str, *, step: int, end
     return out
 
 
-@pytest.mark.parametrize("top", TOPS)
+@pytest.mark.proof
+@pytest.mark.parametrize("top", cases(TOPS))
 def test_the_top_of_an_epoch_sees_its_first_weights(trial, tmp_path, script, top):
     out = check_resumes(trial, tmp_path, script, in_epochs(TOPS[top]), step=13 if top == "update" else 11)
     assert notes(out) == []
@@ -94,7 +96,8 @@ def test_the_code_between_two_inner_loops_sees_its_first_weights(trial, tmp_path
     check_resumes(trial, tmp_path, script, loops, step=step)
 
 
-@pytest.mark.parametrize("alias", ["model[3].weight", "model[0].bias.data", "model[1].running_var"])
+@pytest.mark.proof
+@pytest.mark.parametrize("alias", cases(["model[3].weight", "model[0].bias.data", "model[1].running_var"]))
 def test_a_weight_in_a_variable_of_the_script_has_its_first_value(trial, tmp_path, script, alias):
     check_resumes(trial, tmp_path, script, f"kept = [{alias}]\n" + in_epochs("show(kept[0].detach())"), step=11)
 
@@ -124,7 +127,8 @@ def test_a_compiled_function_sees_its_first_weights(trial, tmp_path, script):
     check_resumes(trial, tmp_path, script, setup + in_epochs("show(score())"), step=11)
 
 
-@pytest.mark.parametrize("leave", ["break", "return", "continue"])
+@pytest.mark.proof
+@pytest.mark.parametrize("leave", cases(["break", "return", "continue"]))
 def test_a_resume_that_later_weights_lead_astray_falls_back(trial, tmp_path, script, leave):
     # No watch sees a tensor behind one of its methods.
     loops = textwrap.indent(in_epochs(f"if count() > 4:\n    {leave}"), "    ")
@@ -172,7 +176,8 @@ def with_steps(top: str, step: str) -> str:
     return "for epoch in range(4):\n" + textwrap.indent(f"{top}\n{STEPS.format(step)}", "    ")
 
 
-@pytest.mark.parametrize("kind", LATER)
+@pytest.mark.proof
+@pytest.mark.parametrize("kind", cases(LATER))
 def test_a_top_that_reads_state_which_is_not_kept_is_repeated_from_the_anchor(trial, tmp_path, script, kind):
     setup, top, step = LATER[kind]
     out = check_resumes(trial, tmp_path, script, f"{setup}\n{with_steps(top, step)}", step=15)

@@ -42,6 +42,7 @@ def test_training_and_a_restart_go_on_while_the_server_is_away_for_a_minute_or_d
         assert machine.finish() == result
 
 
+@pytest.mark.long
 def test_a_job_that_can_not_list_makes_no_step(s3, bucket):
     s3.fault = lambda *_: 403
     with Machine(bucket) as machine:

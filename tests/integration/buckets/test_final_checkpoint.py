@@ -104,6 +104,7 @@ def test_a_kill_during_the_write_has_it_repeated(bucket, s3, script, tmp_path):
         check_final_state(machine, bucket, tmp_path)
 
 
+@pytest.mark.long
 def test_a_machine_that_is_lost_during_the_write_leaves_the_run_unfinished(bucket, s3, script, tmp_path):
     with final_write_held(s3), Machine(bucket, script=(script,)) as machine:
         machine.wait(lambda: len(after_loop(machine)) == 2)

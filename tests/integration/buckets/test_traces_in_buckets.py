@@ -7,7 +7,7 @@ import pytest
 from seamark._storage.traces import RankTrace, read_trace
 from support.spot_machines import Machine, saved_steps
 
-pytestmark = pytest.mark.timeout(600)
+pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
 IDENTICAL = re.compile(r"resumed from step \d+;.* checked \d+ repeated steps?: identical")
 

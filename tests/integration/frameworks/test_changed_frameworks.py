@@ -21,7 +21,11 @@ NOT_NEEDED = {
 
 @pytest.mark.parametrize(
     ("framework", "least"),
-    [("transformers", 12), ("lightning", 25), ("deepspeed", 6)],
+    [
+        pytest.param("transformers", 12, marks=pytest.mark.long),
+        pytest.param("lightning", 25, marks=pytest.mark.long),
+        ("deepspeed", 6),
+    ],
 )
 def test_without_any_one_name_it_trains_the_same(framework: str, least: int) -> None:
     pytest.importorskip(framework)

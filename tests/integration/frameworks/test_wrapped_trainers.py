@@ -8,10 +8,9 @@ from pathlib import Path
 import pytest
 
 from support.checkout import PROGRAMS
-from support.proofs import size
 from support.standalone import FRAMEWORKS, standalone, torchrun
 
-pytestmark = [pytest.mark.inprocess, pytest.mark.proof, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.long, pytest.mark.inprocess, pytest.mark.timeout(400)]
 
 SCRIPT = PROGRAMS / "wrapped_trainers.py"
 
@@ -29,7 +28,7 @@ def plain(tmp_path_factory: pytest.TempPathFactory) -> dict[str, object]:
     return results
 
 
-@pytest.mark.parametrize("options", size([()], [(), ("--auto-resume",)]), ids=str)
+@pytest.mark.parametrize("options", [(), ("--auto-resume",)], ids=str)
 def test_failures_change_no_result(tmp_path: Path, plain: dict[str, object], options: tuple[str, ...]) -> None:
     home = tmp_path / "out"
     faults = ["raise:1:3", "kill:0:9", "term:1:14", "raise:0:end"]

@@ -54,7 +54,8 @@ def test_a_nan_from_the_data_ends_the_job_and_the_checkpoints_are_finite(tmp_pat
         assert all(tensor.isfinite().all() for tensor in weights + moments)
 
 
-@pytest.mark.parametrize("api", size(["live"], ["track", "wrapped", "live"]))
+@pytest.mark.long
+@pytest.mark.parametrize("api", ["track", "wrapped", "live"])
 def test_a_bad_step_is_skipped_if_the_user_asks_for_that(tmp_path: Path, plain: Result, api: str) -> None:
     # After the kill, a live rank gets its state from another host before the ranks agree on earlier bad steps.
     run = train(tmp_path, api, "skipped", f"{BAD_DATA},kill:9:2", *SKIP)
@@ -64,6 +65,7 @@ def test_a_bad_step_is_skipped_if_the_user_asks_for_that(tmp_path: Path, plain: 
     assert "also when it was computed again: its update is skipped" in run.text
 
 
+@pytest.mark.long
 def test_healthy_trainings_that_look_bad_are_left_alone(tmp_path: Path, plain: Result) -> None:
     run = train(tmp_path, "track", HEALTHY, "none")
     for kind in HEALTHY.split(","):

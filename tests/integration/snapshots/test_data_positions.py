@@ -65,6 +65,7 @@ def samples_of(run: Run) -> list[int]:
     return sorted(json.loads(one.read_text()) for one in run.home.glob("seen-*"))
 
 
+@pytest.mark.long
 def test_a_stream_with_a_shuffle_buffer_loses_no_sample(tmp_path: Path) -> None:
     (script := tmp_path / "script.py").write_text(SCRIPT)
     with standalone(tmp_path, "--nproc-per-node", "2", script=script, arguments=("stream", "30")) as run:

@@ -45,7 +45,7 @@ def test_no_step_is_lost_and_the_result_is_the_same(tmp_path: Path) -> None:
     assert done == sorted(set(done)), "a committed step was repeated"
 
 
-@pytest.mark.proof
+@pytest.mark.long
 @pytest.mark.timeout(300 + 20 * FAULTS)
 @needs_fsdp2_on_cpus
 def test_a_sharded_model_outlives_even_the_loss_of_all_ranks(tmp_path: Path) -> None:

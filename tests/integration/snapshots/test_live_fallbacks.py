@@ -136,6 +136,7 @@ def test_a_saved_step_has_the_parts_of_one_attempt(tmp_path: Path) -> None:
     assert "has parts of step 4, but no rank finds shard-1 in it" in text
 
 
+@pytest.mark.long
 @needs_fsdp2_on_cpus
 def test_an_emptied_directory_of_a_part_ends_the_job_and_the_other_parts_stay(tmp_path: Path) -> None:
     with standalone(tmp_path, "--nproc-per-node", "2", script=script(tmp_path, EMPTIED)) as run:
@@ -144,6 +145,7 @@ def test_an_emptied_directory_of_a_part_ends_the_job_and_the_other_parts_stay(tm
     assert len(list(tmp_path.glob("ckpt/shard-0/*.pt"))) == 3
 
 
+@pytest.mark.long
 def test_a_rank_that_was_a_spare_brings_no_old_state_back(tmp_path: Path) -> None:
     with standalone(tmp_path, "--nproc-per-node", "3", script=script(tmp_path, SPARE)) as run:
         assert run.finish() == 0, run.text() + run.logs()

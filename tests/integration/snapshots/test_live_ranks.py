@@ -191,6 +191,7 @@ def run_script(home: Path, text: str) -> tuple[dict[str, list[object]], str]:
     return {name: [json.loads((home / f"{name}-{r}.json").read_text()) for r in (0, 1)] for name in names}, terminal
 
 
+@pytest.mark.long
 def test_stages_and_experts_of_each_rank_come_back_after_a_kill(tmp_path: Path) -> None:
     said, terminal = run_script(tmp_path, DIFFERING)
     for name, difference in {
@@ -227,6 +228,7 @@ def test_each_rank_gets_its_own_values_back_and_the_bits_are_those_of_the_plain_
     assert "may be stale" not in terminal
 
 
+@pytest.mark.long
 @needs_fsdp2_on_cpus
 def test_ranks_of_a_split_layer_draw_alike_and_an_optimizer_may_have_its_own_format(tmp_path: Path) -> None:
     said, _ = run_script(tmp_path, PARALLEL)

@@ -217,6 +217,7 @@ def test_a_pipeline_on_fewer_ranks_is_refused_with_the_name_of_the_object(hosts:
         is_refused(from_disk)
 
 
+@pytest.mark.long
 def test_the_steps_of_a_lost_host_are_checked_against_the_copy_of_its_trace(hosts: Hosts, tmp_path: Path) -> None:
     hosts.keep(*"abc")
     options = ("--nnodes", "2", "--nproc-per-node", "1", "--accept-difference")

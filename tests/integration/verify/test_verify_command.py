@@ -90,7 +90,7 @@ def test_the_saved_state_of_an_earlier_run_is_not_continued(tmp_path: Path, trai
     assert contents(tmp_path) == before
 
 
-@pytest.mark.parametrize("exists", [True, False])
+@pytest.mark.parametrize("exists", [pytest.param(True, marks=pytest.mark.long), False])
 def test_an_absolute_path_is_refused(tmp_path: Path, exists: bool) -> None:
     path = tmp_path / "elsewhere/last.pt"
     finished_training(path if exists else path.with_name("other.pt"))
@@ -111,6 +111,7 @@ def test_compiled_code_cannot_write_to_the_files_of_the_user(tmp_path: Path) -> 
     assert contents(tmp_path) == before
 
 
+@pytest.mark.long
 def test_a_module_gets_its_variables_and_the_options_of_run(tmp_path: Path) -> None:
     first = """
 assert (__name__, __spec__.name, torch.get_num_threads()) == ("__main__", "package.train", 2)
@@ -130,9 +131,16 @@ open("../cache/entry", "w").close()
 @pytest.mark.parametrize(
     ("text", "options", "sentence"),
     [
-        ("import torch", (), "NOT SHOWN: the script has ended after 0 optimizer steps"),
+        pytest.param(
+            "import torch", (), "NOT SHOWN: the script has ended after 0 optimizer steps", marks=pytest.mark.long
+        ),
         ("print(1)", (), "NOT SHOWN: the script has ended after 0 optimizer steps"),
-        ("print(1)", ("--auto-resume",), "NOT SHOWN: the script has ended after 0 optimizer steps"),
+        pytest.param(
+            "print(1)",
+            ("--auto-resume",),
+            "NOT SHOWN: the script has ended after 0 optimizer steps",
+            marks=pytest.mark.long,
+        ),
         ("import signal; signal.pause()", ("--step-timeout", "1"), "no optimizer has made a step for 1 s"),
         ("raise ValueError('no such data set')", (), "ValueError: no such data set"),
     ],
