@@ -18,6 +18,8 @@ class Training(NamedTuple):
     curves: str = ""
     moves: bool = False
     """Whether the kill repeats at least a quarter of the steps, and the job after SIGTERM finds an empty machine."""
+    loses_host: bool = False
+    """Whether a job that moves gets no SIGTERM: its machine vanishes some steps after a periodic checkpoint."""
     kill: float = 0.43
     """The share of the backward passes that come before the kill, unless the job moves."""
     sigterm: float = 0.87
@@ -98,6 +100,10 @@ IN_SECOND_OF_THREE_EPOCHS = {"kill": 0.45, "sigterm": 0.6}
 
 def on_two_ranks(requirements, words, *more, **options) -> Training:
     return Training(requirements, f"{TWO_RANKS} {words}", *more, **options, moves=True, crowded=False)
+
+
+def with_lost_host(requirements, words, *more, **options) -> Training:
+    return on_two_ranks(requirements, words, *more, **options, loses_host=True)
 
 
 def crowded(requirements, words, *more, **options) -> Training:

@@ -1,4 +1,4 @@
-"""Runs a training undisturbed, and then with a kill, a SIGTERM and the same command. Compares weights and files."""
+"""Runs a training undisturbed, and then with a kill and a SIGTERM or a lost host. Compares weights and files."""
 
 import contextlib
 import math
@@ -6,6 +6,7 @@ import os
 import re
 import shlex
 import shutil
+import signal
 import subprocess
 import time
 import zlib
@@ -20,9 +21,12 @@ from seamark._base.ladder import FALLS_BACK
 from seamark._verifying.digests import digests_of
 from seamark._verifying.output_files import contents_of
 from support.curves import curves_in
+from support.spot_machines import vanish
 from support.wandb_server import QUIET_WANDB
 
-STOPPED, LONGEST_RUN = 143, 900
+STOPPED = 143
+LOST = -signal.SIGKILL
+LONGEST_RUN = 900
 OFFLINE = {"YOLO_OFFLINE": "true", "YOLO_AUTOINSTALL": "false", "HF_HUB_OFFLINE": "1"} | QUIET_WANDB
 DOWNLOADS = ("YOLO_CONFIG_DIR", "KERAS_HOME", "PYSTOW_HOME", "NLTK_DATA")
 """The variables that tell packages where their downloads are."""
@@ -44,7 +48,7 @@ def new_machine(training: Training, home: Path) -> None:
     """Leaves only the inputs in ``home/now``. All runs are there, because outputs may contain their own paths."""
     for name in ("work", "home"):
         shutil.rmtree(home / "now" / name, ignore_errors=True)
-    (home / "now/home").mkdir(parents=True)
+    (home / "now/home").mkdir(mode=0o700, parents=True)
     shutil.copytree(home / "data", home / "now/work/data")
     if training.project:
         shutil.copytree(training.project, home / "now/work", symlinks=True, dirs_exist_ok=True)
@@ -57,6 +61,8 @@ def run(home: Path, command: str, in_pause: Callable[[], None] = lambda: None, *
     variables |= {
         "PUBLIC_RECORDS": records,
         "HOME": records / "home",
+        "TMPDIR": records / "home",
+        "XDG_RUNTIME_DIR": records / "home",
         "XDG_STATE_HOME": records / "home/.local/state",
         "XDG_CACHE_HOME": records / "home/.cache",
         "PYTHONPATH": os.pathsep.join(paths),
@@ -75,6 +81,9 @@ def run(home: Path, command: str, in_pause: Callable[[], None] = lambda: None, *
                 in_pause()
                 time.sleep(PAUSE_SECONDS)
                 (records / "pause").unlink()
+            if (records / "loss").exists():
+                (records / "loss").unlink()
+                vanish(str(records / "home"))
             if (records / "sigterm").exists() or time.monotonic() > end:
                 (records / "sigterm").unlink(missing_ok=True)
                 job.terminate()
@@ -108,17 +117,24 @@ def results(records: Path, curves: str, of_others: Collection[str] = ()) -> dict
     return found | wandb_points(records / "work")
 
 
+def shares_of_failures(training: Training) -> dict[str, float]:
+    """The share of the backward passes that come before each event. Repeated passes count too."""
+    if not training.moves:
+        return {"PUBLIC_KILL": training.kill, "PUBLIC_SIGTERM": training.sigterm}
+    long_rollback = {"PUBLIC_LAST_SNAPSHOT": 0.1, "PUBLIC_KILL": 0.49}
+    if training.loses_host:
+        return long_rollback | {"PUBLIC_CHECKPOINT": 1.02, "PUBLIC_LOSS": 1.2}
+    return long_rollback | {"PUBLIC_SIGTERM": 1.05}
+
+
 def run_with_failures(training: Training, home: Path, colleague: Colleague | None) -> tuple[list[int], int]:
-    """Runs the jobs under Seamark. Returns their exit codes, and the number of the pass that is killed."""
+    """Runs the jobs under Seamark. Returns their exit codes, and how many passes had run before the last job."""
     plain, disturbed = home / "plain", home / "now"
     passes = (plain / "passes").stat().st_size
     words = training.command.removeprefix("python ").replace(TWO_RANKS, "--nproc-per-node 2")
-    shares = {"PUBLIC_KILL": training.kill, "PUBLIC_SIGTERM": training.sigterm}
     if training.moves:
         words = f"--checkpoint-dir {disturbed}/checkpoints --copy-outputs {words}"
-        # Repeated passes count too.
-        shares = {"PUBLIC_LAST_SNAPSHOT": 0.1, "PUBLIC_KILL": 0.49, "PUBLIC_SIGTERM": 1.05}
-    failures = {name: int(share * passes) for name, share in shares.items()}
+    failures = {name: int(share * passes) for name, share in shares_of_failures(training).items()}
     command = f"seamark run --standalone --auto-resume --max-restarts 1 {words}"
 
     def run_job(pauses: list[int], **variables) -> int:
@@ -132,13 +148,15 @@ def run_with_failures(training: Training, home: Path, colleague: Colleague | Non
         return code
 
     new_machine(training, home)
+    (disturbed / "passes").touch()
     # The second pause is in the steps that the kill repeats.
     codes = [run_job([int(share * passes) for share in (0.06, 0.3, 0.8)], **failures)]
-    if codes == [STOPPED]:
+    earlier_passes = (disturbed / "passes").stat().st_size
+    if codes[0] in (STOPPED, LOST):
         if training.moves:
             new_machine(training, home)
-        codes.append(run_job([(disturbed / "passes").stat().st_size + 3]))
-    return codes, failures["PUBLIC_KILL"]
+        codes.append(run_job([earlier_passes + 3]))
+    return codes, earlier_passes
 
 
 def state_megabytes(training: Training, plain: Path) -> float:
@@ -169,18 +187,22 @@ def try_training(training: Training, home: Path) -> tuple[bool, str]:
         if run(home, training.command, PUBLIC_MEASURES=1):
             return False, f"fails without Seamark:\n{(disturbed / 'terminal').read_text()[-6000:]}"
         disturbed.rename(plain)
-    codes, killed_pass = run_with_failures(training, home, colleague)
+    codes, earlier_passes = run_with_failures(training, home, colleague)
     terminal = (disturbed / "terminal").read_text(errors="replace")
     expected = results(plain, training.curves)
     found = results(disturbed, training.curves, colleague.names if colleague else ())
     differing = [name for name in expected | found if expected.get(name) != found.get(name)]
     passes = (plain / "passes").stat().st_size
     repeated = (disturbed / "passes").stat().st_size - passes
-    has_resumed = (0.25 * passes if training.moves else 0) <= repeated < killed_pass
+    killed_pass = int(shares_of_failures(training)["PUBLIC_KILL"] * passes)
+    resumed_pass = earlier_passes - repeated
+    has_resumed = resumed_pass > killed_pass if training.loses_host else repeated < killed_pass
+    has_resumed = has_resumed and repeated >= (0.25 * passes if training.moves else 0)
     falls = [words for words in FALLS_BACK.values() if words in terminal]
-    is_right = codes == [STOPPED, 0] and not differing and has_resumed and not falls
+    is_right = codes == [LOST if training.loses_host else STOPPED, 0] and not differing and has_resumed and not falls
     lines = [
         f"exit codes {codes}; {repeated} of {passes} backward passes repeated; "
+        f"the last job began after pass {resumed_pass}; "
         f"{len(differing)} of {len(expected)} values differ"
     ]
     if colleague:
