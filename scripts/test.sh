@@ -14,7 +14,7 @@ Usage: scripts/test.sh [--quick] [--repeat N] [ARGUMENTS OF PYTEST]
   scripts/test.sh --tier 2                   the tests that CI adds; some need PostgreSQL
   scripts/test.sh tests/integration/keeper   all tests of an area, whatever their tier: after a change to that area
   scripts/test.sh tests/gpu                  the tests on GPUs, real or simulated; give no other area beside it
-  scripts/test.sh --long tests/chaos         an area's stress tests at their long sizes, and new examples of properties
+  scripts/test.sh --long tests/chaos         an area's long tests, its proofs at their long sizes, and new examples of properties
   scripts/test.sh --repeat 10 tests/e2e      ten times, with the number of failures
   SEAMARK_SEED=17 scripts/test.sh tests/simulation   chooses the seed of the random tests
 

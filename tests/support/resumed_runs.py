@@ -8,7 +8,7 @@ import pytest
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    text = "record finished tests in this file, and leave out the test files that it shows as finished"
+    text = "record finished tests in this file, and leave out those that it has already"
     parser.addoption("--resume", type=Path, metavar="FILE", help=text)
 
 
@@ -28,11 +28,9 @@ class Record:
 
     @pytest.hookimpl(trylast=True)
     def pytest_collection_modifyitems(self, config: pytest.Config, items: list[pytest.Item]) -> None:
-        """A file runs again as a whole, because its tests may share a job."""
         finished = set(self._path.read_text().splitlines())
-        unfinished = {item.path for item in items if item.nodeid not in finished}
-        config.hook.pytest_deselected(items=[item for item in items if item.path not in unfinished])
-        items[:] = [item for item in items if item.path in unfinished]
+        config.hook.pytest_deselected(items=[item for item in items if item.nodeid in finished])
+        items[:] = [item for item in items if item.nodeid not in finished]
 
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
         if report.failed:

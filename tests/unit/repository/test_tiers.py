@@ -44,11 +44,11 @@ def test_a_missing_program_fails_only_in_ci(monkeypatch, ci, outcome):
 
 
 @pytest.mark.parametrize("problem", ["AssertionError", "KeyboardInterrupt"])
-def test_a_resumed_run_repeats_only_the_files_that_have_not_passed(tmp_path, problem):
+def test_a_resumed_run_repeats_only_the_tests_that_have_not_passed(tmp_path, problem):
     options = ("-p", "support.resumed_runs", "--resume=record")
     (tmp_path / "test_a.py").write_text("def test_a(): pass")
     (tmp_path / "test_b.py").write_text(f"def test_b(): pass\ndef test_c(): raise {problem}")
     assert run_pytest(tmp_path, *options).returncode != 0
     (tmp_path / "test_b.py").write_text("def test_b(): pass\ndef test_c(): pass")
-    assert "2 passed, 1 deselected" in run_pytest(tmp_path, *options).stdout
+    assert "1 passed, 2 deselected" in run_pytest(tmp_path, *options).stdout
     assert run_pytest(tmp_path, *options).returncode == 0
