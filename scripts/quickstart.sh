@@ -73,8 +73,10 @@ until grep -qs "^step $kill_at " "$place/logs-killed/rank_0.log"; do
     fi
     sleep 0.05
 done
-victim=$(sed -n 's/.*rank 2 pid \([0-9]*\).*/\1/p' "$place/killed.out" | head -n 1)
-coordinator=$(seamark status --json | python -c 'import json, sys; print(json.load(sys.stdin)["coordinator"]["pid"])')
+read -r coordinator victim < <(seamark status --json | python -c '
+import json, sys
+coordinator = json.load(sys.stdin)["coordinator"]
+print(coordinator["pid"], *(job["pids"]["killed/2"] for job in coordinator["jobs"] if job["job"] == "killed"))')
 echo "kill -9 $coordinator   (coordinator)"
 kill -9 "$coordinator"
 echo "kill -9 $victim   (rank 2)"

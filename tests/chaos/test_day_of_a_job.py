@@ -48,7 +48,7 @@ class Day:
         self.run()
 
     def run(self) -> None:
-        self.hosts.run("day", "--nnodes", "2", str(self.home / SCRIPT.name))
+        self.hosts.run("day", "--verbose", "--nnodes", "2", str(self.home / SCRIPT.name))
 
     def steps(self, rank: int, generation: int) -> list[dict[str, Any]]:
         path = self.home / f"steps-{rank}"

@@ -1,14 +1,23 @@
 """An unchanged script with a custom loop ends as under torchrun."""
 
+import re
 import sys
 
 from support.launchers import run_with_faults
 from support.stored_trainings import check_stored_training
 from support.unchanged_scripts import CUSTOM_LOOP, check_same_training, train_with_faults
 
+FOUR_LINES = r"""note: auto-resume is attached to the loop at .*, and saves to \S+
+job  rank 1 killed by SIGKILL; all workers are restarted
+job  resumed from step \d+; lost [^;]+; checked \d+ repeated steps?[^;]*: identical[^;\n]*
+job job succeeded: all 2 ranks completed \(.*, 1 restart, lost .*; resumes: 1 identical\)
+"""
 
-def test_it_resumes_after_a_kill(tmp_path, plain):
-    assert "auto-resume is attached to the loop" in train_with_faults(tmp_path, "update:8", CUSTOM_LOOP)
+
+def test_it_resumes_after_a_kill_and_says_so_in_four_lines(tmp_path, plain):
+    train_with_faults(tmp_path, "update:8", CUSTOM_LOOP)
+    terminal = (tmp_path / "output").read_text()
+    assert re.fullmatch(FOUR_LINES, terminal), terminal
     (repeated,) = check_same_training(tmp_path / "out", plain)
     assert repeated < 8
 

@@ -89,7 +89,7 @@ def test_the_same_command_continues_at_the_step_of_a_sigterm(home: Path, plain: 
     terminal = train_with_faults(home, "term:5", titan("fsdp"), *PRELOAD)
     assert check_same_training(home / "out", plain) == [0]
     check_same_files(home / "out", plain)
-    assert "to start again, remove outputs/_seamark" in terminal
+    assert "outputs/_seamark or use --from-scratch" in terminal
 
 
 def test_tensor_parallelism_and_a_loader_with_a_worker_survive_two_faults_between_checkpoints(home: Path) -> None:

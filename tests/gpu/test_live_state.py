@@ -240,7 +240,7 @@ def test_the_example_trains_on_gpus_through_a_kill(home: Path) -> None:
     for name in ("quiet", "killed"):
         place = home / name
         arguments = ("--steps", "15", "--checkpoint-dir", str(place / "ckpt"))
-        with standalone(place, "--nproc-per-node", "4", script=example, arguments=arguments) as run:
+        with standalone(place, "--nproc-per-node", "4", "--verbose", script=example, arguments=arguments) as run:
             if name == "killed":
                 wait_for("step 5", lambda place=place: run.check_alive() or "step 5 loss" in printed(place, 0))
                 os.kill(int(re.findall(r"rank 2 pid (\d+)", run.text())[0]), signal.SIGKILL)

@@ -70,7 +70,7 @@ def test_kills_and_a_new_run_change_no_step(home: Path, form: str, kind: str) ->
     assert terminal.count("note:") == terminal.count("auto-resume is attached") == (form == "own_loop.py"), terminal
     if kind != "tensor pipeline":
         assert "can't be resharded for the current 2" in train(home, faults, form, kind, ranks=2, code=3)
-    assert "continues from step" in train(home, faults, form, kind, ranks=4, code=0)
+    assert "the training continues from" in train(home, faults, form, kind, ranks=4, code=0)
     plain = train_plainly(home / "plain", [SCRIPTS / "own_loop.py", *kind.split()], ranks=4, timeout=600.0)
     check_same_training(home / "out", plain, ranks=4)
 

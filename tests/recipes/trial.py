@@ -35,7 +35,7 @@ OF_LAUNCHERS = r"Restarts are faster if Seamark starts the ranks"
 OF_FINISHED = r"has finished training \d+ of this command, which is left out"
 SECOND_RESUME = "differs slightly, so the run resumes again"
 PROGRESS = re.compile(
-    r"auto-resume is attached|the training continues from step \d+, which is saved in \S+( to start again, .*)?$"
+    r"auto-resume is attached|the training continues from (an earlier job's state;|the state in \S+$)"
     r"|step \d+: (restored|the state is saved|the state from before the resume is kept)"
     r"|shares GPU|the run keeps its output|the script is started again"
     r"|step \d+ is not saved: its write has not ended|the run falls back|the script has to start again"

@@ -32,7 +32,7 @@ def check_failures(home: Path, kind: str, preload: str, *, ranks: int = 2) -> An
     second = train_with_faults(home, faults, command, *options, ranks=ranks)
     assert result_in(home / "out") == result_in(plain), first + second
     assert "resumed from step" in first, first
-    assert "the training continues from step" in second
+    assert "the training continues from" in second
     assert first.count("note:") == first.count("note: auto-resume is attached") == 1, first
     assert "differ" not in first + second
     return result_in(plain)

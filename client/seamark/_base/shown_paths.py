@@ -14,8 +14,9 @@ def job_directory() -> str:
 
 
 def shown_path(location: str | os.PathLike[str]) -> str:
-    """Returns a path relative to `job_directory`, or the absolute one if that is shorter. A URL stays a URL."""
+    """Returns a path relative to `job_directory`, or the absolute one if it is far from there. A URL stays a URL."""
     absolute = urls.absolute(location)
     if urls.is_url(absolute):
         return absolute
-    return min(os.path.relpath(absolute, job_directory()), absolute, key=len)
+    relative = os.path.relpath(absolute, job_directory())
+    return absolute if relative.startswith("../..") else min(relative, absolute, key=len)

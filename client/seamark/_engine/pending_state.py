@@ -73,7 +73,9 @@ class PendingState:
         if run.continues_earlier_run:
             wanted = objects.state.settings.first
             saved = self.saved.get("first_settings", {})
-            name_continuation(self._step, self._where, wanted, saved, how_to_change, how_to_restart, options)
+            # The verdict names the step, and ``how_to_restart`` the directory.
+            origin = "an earlier job's state" if how_to_restart else f"the state in {self._where}"
+            name_continuation(origin, wanted, saved, how_to_change, how_to_restart, options)
         else:
             tell_if_alone(f"step {self._step}: restored from {self._where}", log)
 

@@ -117,8 +117,7 @@ def describe_settings(states: Mapping[str, Any], hyperparameters: Mapping[str, l
 
 
 def name_continuation(
-    step: int,
-    directory: str,
+    origin: str,
     wanted: Mapping[str, str],
     saved: Mapping[str, str],
     cure: str = "For a new run, name another directory",
@@ -130,7 +129,7 @@ def name_continuation(
         f"{name} is {saved[name]}, not {value}" for name, value in wanted.items() if saved.get(name, value) != value
     ]
     settings = f", with its original settings: {some(replaced, '; ')}" if replaced else ""
-    text = f"the training continues from step {step}, which is saved in {directory}{settings}"
+    text = f"the training continues from {origin}{settings}"
     text += f"; {how_to_restart}" if how_to_restart else ""
     if replaced:
         # The cure comes last, because it may end with the options for a command.

@@ -248,7 +248,8 @@ class LiveState(CommittedState):
         self.give_own_parts(next((RankDifference(name, "") for name in saved.get("differing", ())), None))
         if self._run.continues_earlier_run and self._rank == 0:
             saved_settings = self.state.settings.first | self.seeding.described()
-            name_continuation(found.step, self._training.directory, wanted, saved_settings)
+            origin = f"step {found.step}, which is saved in {self._training.directory}"
+            name_continuation(origin, wanted, saved_settings)
 
     def _load(self, state: Mapping[str, Any], *, is_borrowed: bool = False) -> None:
         self.state.load(state, is_borrowed=is_borrowed)

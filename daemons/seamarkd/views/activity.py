@@ -40,7 +40,8 @@ def state_of(status: JobStatus) -> str:
 def activity_of(status: JobStatus) -> str:
     """Describes what a job is doing, in words that follow its name."""
     if status.saving is not None:
-        return f"is saving step {status.saving.step} to {status.saving.directory}"
+        # The ranks may still save a later step than the one that a host has begun with.
+        return f"is saving its state to {status.saving.directory}"
     return ROUTINE.get(status.activity, status.sentence)
 
 

@@ -39,8 +39,7 @@ def test_a_drill_repeats_eight_steps_and_is_no_failure(tmp_path: Path, name: str
             for command in (["why", run.name], ["report", "--json"])
         )
     assert terminal.count("Seamark kills rank 1 on purpose") == terminal.count(KILLED) == 1, terminal
-    assert re.search(r"resumed from step \d+.*a pause of .* 8 repeated steps", terminal), terminal
-    assert re.search(r"checked [89] repeated steps: identical", terminal), terminal
+    assert re.search(r"resumed from step \d+; lost [^;]*; checked [89] repeated steps: identical", terminal), terminal
     assert not re.search("SIGKILL|lost \\(|Traceback|warning|no drill|without its drill", terminal), terminal
     assert [failure["cause"]["kind"] for failure in incident["failures"]] == ["injected"]
     assert f"drill: rank 1 {KILLED}" in why

@@ -42,7 +42,7 @@ def test_another_number_of_ranks_and_an_export_are_refused_and_the_state_is_kept
     export = [sys.executable, "-m", "seamarkd.cli", "checkpoints", "export", directory, tmp_path / "model.pt"]
     exported = subprocess.run(export, capture_output=True, text=True, check=False)
     assert "FSDP1 has flattened the parameters of model" in exported.stderr, exported
-    assert "continues from step" in train_with_faults(tmp_path, faults, command, *PRELOAD)
+    assert "the training continues from" in train_with_faults(tmp_path, faults, command, *PRELOAD)
 
 
 SET_UP = """\

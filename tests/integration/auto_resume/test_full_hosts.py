@@ -80,7 +80,7 @@ def test_the_loss_of_all_hosts_in_each_ones_share_of_a_write(copies, tmp_path, m
     with two_hosts(location) as (master, other):
         (other.home / "hold").unlink()
         assert master.finish() == plain
-        assert f"continues from step {newest}," in master.text
+        assert f"resumed from step {newest};" in master.text
 
 
 @pytest.mark.long

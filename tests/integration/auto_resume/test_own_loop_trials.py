@@ -101,7 +101,7 @@ def test_a_later_run_goes_on_from_the_disk_with_an_edited_script(trial, tmp_path
     assert trial(out, script) == trial(tmp_path / "plain", script, resumes=False) == 0
     assert read(out, "result") == read(tmp_path / "plain", "result")
     assert read(out, "moments").count("u") in (16 - 6, 16 - 5)
-    assert f"to start again, remove {directory}" in read(out)
+    assert f"{directory.name} or use --from-scratch" in read(out)
 
 
 @pytest.mark.parametrize(

@@ -26,7 +26,7 @@ def command(*words):
 def test_the_weights_of_a_stopped_job(bucket, tmp_path, kind):
     location = bucket if kind == "fsdp2" else str(tmp_path / "saves")
     with Machine(
-        location, "--max-restarts=0", script=(PROGRAMS / "unchanged/exported_model.py", kind, tmp_path)
+        location, "--max-restarts=0", "--verbose", script=(PROGRAMS / "unchanged/exported_model.py", kind, tmp_path)
     ) as machine:
         machine.train(3)
         machine.wait(lambda: saved_steps(location))

@@ -51,7 +51,7 @@ def test_a_job_that_is_stopped_in_its_setup_names_the_step_in_a_bucket(s3, bucke
         assert f"the newest saved state is step {step} in {bucket}/" in machine.text
         assert machine.text.splitlines()[-1].startswith("to resume, run")
     s3.fault = lambda *_: 502
-    with Machine(bucket, script=(script,), ranks=1, every=None) as machine:
+    with Machine(bucket, "--verbose", script=(script,), ranks=1, every=None) as machine:
         machine.wait(lambda: "rank 0 pid" in machine.text)
         machine.preempt()
         assert f"not known whether {bucket} has a checkpoint" in machine.text.splitlines()[-1]
@@ -65,7 +65,7 @@ def test_a_tracked_job_that_is_stopped_at_once_names_the_step(tmp_path):
     with Machine(location, script=(script,), ranks=1, every=None, mode=()) as machine:
         machine.train(3)
         machine.preempt()
-    with Machine(location, *SLOW_SETUP, script=(script,), ranks=1, every=None, mode=()) as machine:
+    with Machine(location, "--verbose", *SLOW_SETUP, script=(script,), ranks=1, every=None, mode=()) as machine:
         machine.wait(lambda: "job train-" in machine.text)
         machine.preempt()
         assert f"the newest saved state is step {saved_steps(location)[-1].step} in {location}\n" in machine.text
@@ -75,7 +75,7 @@ def test_a_tracked_job_that_is_stopped_at_once_names_the_step(tmp_path):
 def test_the_commands_for_a_run_with_other_arguments_continue_it(tmp_path, script, which):
     location = str(tmp_path / "the saves")
     step = preempted_at(location, script, "--note", NOTE, "--size", "1")
-    with Machine(location, script=(script, "--note", NOTE, "--size", "2"), ranks=1, every=None) as machine:
+    with Machine(location, "--verbose", script=(script, "--note", NOTE, "--size", "2"), ranks=1, every=None) as machine:
         machine.wait(lambda: "job train-" in machine.text)
         machine.job.terminate()
         machine.job.wait(90)

@@ -16,7 +16,7 @@ def test_a_restart_waits_for_the_bucket(s3, bucket, monkeypatch):
     monkeypatch.setenv("SEAMARK_BUCKET_TIMEOUT", "1")
     # A snapshot in memory would make the bucket unnecessary.
     monkeypatch.setenv("SEAMARK_SNAPSHOT_MEGABYTES", "0")
-    with Machine(bucket) as machine:
+    with Machine(bucket, "--verbose") as machine:
         machine.train(3)
         machine.wait(lambda: saved_steps(bucket))
         s3.fault = lambda *_: 503

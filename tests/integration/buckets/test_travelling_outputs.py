@@ -40,7 +40,7 @@ def undisturbed(tmp_path_factory):
 def test_the_last_machine_has_the_files_of_an_undisturbed_run(bucket, undisturbed, tmp_path):
     with Machine(bucket, script=[SCRIPT]) as machine:
         machine.wait(lambda: any(saved.step > 30 for saved in saved_steps(bucket)))
-        assert machine.text.count("the files that the run writes below ./ are copied to s3://") == 1
+        assert machine.text.count("with the run's outputs") == 1
     with Machine(bucket, script=[SCRIPT]) as machine:
         machine.train(12)
         machine.preempt()

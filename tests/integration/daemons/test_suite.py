@@ -201,7 +201,8 @@ def test_the_coordinator_is_killed_at_random_moments(cluster: Suite, tmp_path: P
     try:
         for number in range(COORDINATOR_KILLS):
             name = f"short-{number}-{secrets.token_hex(2)}"
-            run = cluster.run(tmp_path / name, "--max-restarts", "0", "--preload", "none", name=name, script=script)
+            options = ("--max-restarts", "0", "--preload", "none", "--verbose")
+            run = cluster.run(tmp_path / name, *options, name=name, script=script)
             runs.append(run)
             moment = chance.random()
             if 0.3 <= moment < 0.6:

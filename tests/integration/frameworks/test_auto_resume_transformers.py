@@ -30,7 +30,7 @@ def test_kills_and_a_sigterm_change_no_step_no_log_and_no_checkpoint(tmp_path: P
     terminal = train_with_faults(tmp_path, faults, command, *PRELOAD, code=143)
     assert (terminal.count("note:"), terminal.count("Not restored")) == (1, 0), terminal
     assert "auto-resume is attached to Trainer (transformers" in terminal
-    assert "to start again, remove trained/_seamark" in train_with_faults(tmp_path, faults, command, *PRELOAD)
+    assert "trained/_seamark or use --from-scratch" in train_with_faults(tmp_path, faults, command, *PRELOAD)
     assert check_same_training(tmp_path / "out", train_plainly(tmp_path / "plain", command))[-1] == 0
     assert not (tmp_path / "out/trained/_seamark").exists()
 

@@ -54,7 +54,7 @@ def test_a_node_takes_no_jobs_while_a_check_fails(one: Suite, tmp_path: Path, si
     doctor = one.command("doctor", code=1)
     assert "health check disk: passes" in doctor
     assert f"health check {tmp_path}/fabric: link 3 of the fabric is down" in doctor
-    first = one.run(tmp_path / "first", *PLAIN, name="first", script=script)
+    first = one.run(tmp_path / "first", *PLAIN, "--verbose", name="first", script=script)
     second = None
     try:
         wait_for("it to wait", lambda: "waits for 1 node " in first.text())

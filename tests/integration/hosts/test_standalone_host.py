@@ -31,7 +31,7 @@ def test_a_notice_ends_the_job(tmp_path: Path, script: Path, monkeypatch: pytest
         wait_for("the rank", lambda: is_early or "the rank works" in run.logs(), 30)
         notice.touch()
         assert run.finish(30) == 143
-        assert f"cancelled: preemption notice {notice}" in run.text()
+        assert f"preempted: preemption notice {notice}" in run.text()
 
 
 def test_a_failing_check_ends_the_job(tmp_path: Path, script: Path, monkeypatch: pytest.MonkeyPatch) -> None:

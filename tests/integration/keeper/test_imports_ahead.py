@@ -605,7 +605,7 @@ def test_a_spare_imports_the_packages_of_a_real_training(tmp_path: Path) -> None
     def log() -> str:
         return "".join(Path(each).read_text() for each in glob.glob(f"{tmp_path}/**/keeper.log", recursive=True))
 
-    with standalone(tmp_path / "job", "--auto-resume", script=script, quiet=False) as run:
+    with standalone(tmp_path / "job", "--auto-resume", "--verbose", script=script, quiet=False) as run:
         wait_for("the spare", lambda: "the spare of rank" in log() or "spares stop" in log(), 240.0)
         assert "spares stop" not in log()
         os.kill(int(re.findall(r"pid (\d+)", run.text())[-1]), signal.SIGKILL)

@@ -164,7 +164,7 @@ def check_resume(home: Path, command: tuple[str | Path, ...], undisturbed: str) 
     (home / "pause").unlink()
     with terminal(home, *command) as second:
         assert second.exit_code() == 0, second.text
-    assert "the training continues from step" in second.text
+    assert "the training continues from" in second.text
     assert "warning" not in second.text
     assert (home / "result-0").read_text() == undisturbed
 

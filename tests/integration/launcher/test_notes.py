@@ -115,7 +115,7 @@ def test_failing_saves_are_one_note_and_a_problem_until_one_succeeds(tmp_path: P
     failed, repaired = notes(terminal)
     assert failed.startswith("step 3 is not saved")
     assert repaired == f"saves work again: step {step} is in {tmp_path}/ckpt"
-    assert terminal.splitlines()[-2] == f"the newest saved state is step {step} in {tmp_path}/ckpt"
+    assert terminal.splitlines()[-2].endswith(f"the newest saved state is step {step} in {tmp_path}/ckpt")
 
 
 ONE_PART_FAILS = """
@@ -165,7 +165,7 @@ def test_the_last_line_names_the_step_that_has_all_its_parts_also_that_of_an_ear
     for _ in range(2):
         # With snapshots, the last save would bring the newest step past the files that are in the way.
         terminal, logs = stopped(tmp_path, str(tmp_path / "ckpt"), "--env", "SEAMARK_SNAPSHOT_MEGABYTES=0")
-        assert f"the newest saved state is step 4 in {tmp_path}/ckpt" in terminal.splitlines()[-3:]
+        assert f"the newest saved state is step 4 in {tmp_path}/ckpt" in terminal.splitlines()[-2]
         assert terminal.count("note: step 6 is not saved") == 1
         assert "the state is saved" not in logs
         assert (tmp_path / "ckpt/shard-0/step_00000004.pt").exists()
@@ -173,5 +173,5 @@ def test_the_last_line_names_the_step_that_has_all_its_parts_also_that_of_an_ear
 
 def test_a_state_in_memory_is_not_called_saved(tmp_path: Path) -> None:
     terminal, logs = stopped(tmp_path, "")
-    assert any(line.startswith(("no step ", "Seamark knows of no saved step")) for line in terminal.splitlines()[-2:])
+    assert any(text in terminal.splitlines()[-1] for text in ("no step has been", "knows of no saved step"))
     assert "the state is saved" not in logs

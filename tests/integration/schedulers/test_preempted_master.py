@@ -297,7 +297,7 @@ def test_ctrl_c_takes_only_one_host_out_of_an_elastic_job(tmp_path, presses):
 
 def test_a_master_that_was_elected_is_replaced_too(pod):
     c10d = ["--rdzv-backend=c10d", "--rdzv-endpoint=localhost"]
-    master = pod(0, *c10d)
+    master = pod(0, *c10d, "--verbose")
     said(master, "logs in")
     other = pod(0, *c10d)
     said(other)
@@ -328,11 +328,11 @@ def test_ctrl_c_ends_the_wait(pod):
     said(other, WAITS)
     other.job.send_signal(signal.SIGINT)
     assert other.job.wait(30) == 130
-    assert "cancelled: the master was preempted, and Ctrl-C has ended the wait" in other.text
+    assert "the master was preempted, and Ctrl-C has ended the wait" in other.text
 
 
 def test_the_wait_has_a_limit(pod):
-    master = pod(0)
+    master = pod(0, "--verbose")
     said(master, "logs in")
     other = pod(1, "--rdzv-conf=join_timeout=3")
     said(other)

@@ -44,7 +44,7 @@ class Scheduler(contextlib.ExitStack):
             prefix = [*host.prefix, "unshare", "--uts", "--mount", "sh", "-c", AS_HOST, "-", f"pod{number}", self.names]
             env = self.env | {"PET_NODE_RANK": str(rank)}
             pod = self.pods[rank] = self.enter_context(
-                Machine(BUCKET, ranks=1, every=self.every, pod=env, prefix=prefix)
+                Machine(BUCKET, "--verbose", ranks=1, every=self.every, pod=env, prefix=prefix)
             )
             pod.host = host
             if rank == 0:

@@ -466,7 +466,7 @@ def test_suites_of_an_array_share_a_node_and_begin_anew_alone(slurm: Cluster, tm
     """Each has its signals, sent to all its processes or to the batch script."""
     (tmp_path / "train.py").write_text(HEARING)
     example = ("--array=1-2", "--nodes=1", "--nodelist=n1", "slurm_suite.sbatch")
-    array = Job(slurm, tmp_path, example, "--nproc-per-node", "1", "train.py")
+    array = Job(slurm, tmp_path, example, "--verbose", "--nproc-per-node", "1", "train.py")
     array.wait_for("both", lambda: all("the handlers are set" in array.text(task) for task in (1, 2)))
     slurm.command("scancel", "--signal=USR1", f"{array.number}_1")
     array.wait_for("SIGUSR1", lambda: "SIGUSR1 was given to 1 of 1 ranks" in array.text(1))

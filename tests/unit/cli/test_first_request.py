@@ -106,7 +106,7 @@ def test_a_restart_is_said_once_with_its_new_pids_also_if_no_status_has_shown_it
         return replace(RUNNING, generation=generation, pids=pids, restarted_because=f"kill {generation}", **changes)
 
     seen = replace(after(1), state="RESTARTING", sentence="kill 2", restarted_because="kill 2")
-    assert Follower(Lost(after(1), after(1), seen, after(2)), "job").attach() == 0
+    assert Follower(Lost(after(1), after(1), seen, after(2)), "job", verbose=True).attach() == 0
     said = capsys.readouterr().err
     for once in ("kill 1", "kill 2", "rank 0 pid 10, rank 1 pid 11", "rank 0 pid 20, rank 1 pid 21"):
         assert said.count(once) == 1, said

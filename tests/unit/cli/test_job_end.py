@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from seamark._base.shortening import RUN_WITH
 from seamark._protocol import messages
 from seamark._protocol.messages import AbortJob, JobProgress, JobStatus, Note, StopJob, SubmitJob, WorkerExited
-from seamarkd.cli.run.job_end import Command, exit_code, saved_lines, suggestion
+from seamarkd.cli.run.job_end import Command, advice_lines, exit_code, suggestion
 from seamarkd.coordinator.model.jobs.status import status
 from seamarkd.views.status import job_problem
 from support.coordinator_bench import Bench, spec
@@ -93,7 +93,7 @@ SCRATCH = "leave out --from-scratch, which would delete that state"
 )
 def test_the_advice_fits_the_end_and_keeps_the_scripts_arguments(state: str, code: str, lines: list[str]) -> None:
     last = replace(job(state=state), end_code=code, last_lines=[Note("", messages.RESUME)])
-    assert saved_lines(last, COMMAND) == lines
+    assert advice_lines(last, COMMAND) == lines
 
 
 @pytest.mark.parametrize(("nodes", "is_problem"), [(1, False), (2, True)])

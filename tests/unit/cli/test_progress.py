@@ -6,6 +6,7 @@ from msgspec.structs import replace
 from seamark._protocol.messages import (
     ALL_RESTARTED,
     CONTINUED_WITHOUT,
+    DETAIL,
     DIFFERS,
     ENDED_THE_JOB,
     IDENTICAL,
@@ -18,6 +19,7 @@ from seamark._protocol.messages import (
     REPAIRED,
     CheckSummary,
     Incident,
+    Note,
     ResumeCheck,
     ResumeVerdict,
     SavingStep,
@@ -26,8 +28,10 @@ from seamark._protocol.messages import (
 from seamarkd.cli.run.progress import (
     MAX_REQUESTS,
     SLOW,
+    SLOW_SAVE,
     VERDICT_WAIT,
     Events,
+    Notes,
     Recoveries,
     Verdicts,
     recovery_line,
@@ -79,7 +83,18 @@ def test_a_drain_is_not_printed_again_after_each_save():
     text = "node b drains: SIGTERM"
     drains = saying(text)
     lines = printed(RUNS, drains, saving(3), drains, saving(5), drains, RUNS, drains)
-    assert lines == [text, "is saving step 3 to /data", "is saving step 5 to /data", "is running", text]
+    assert lines == [text, "is running", text]
+
+
+def test_only_a_slow_save_is_printed_and_without_its_step_which_may_still_change():
+    assert printed(RUNS, saving(3), saving(5), saving(5), seconds=SLOW_SAVE / 4) == []
+    assert printed(RUNS, saving(3), saving(5), saving(5), seconds=SLOW_SAVE) == ["is saving its state to /data"]
+
+
+@pytest.mark.parametrize(("verbose", "notes"), [(False, ["a warning"]), (True, ["a fact", "a warning"])])
+def test_a_detail_needs_verbose(verbose, notes):
+    status = replace(RUNS, notes=["a fact", "a warning"], coded_notes=[Note("a fact", DETAIL)])
+    assert Notes(verbose=verbose).take(status, 0.0) == notes
 
 
 def test_a_wait_and_its_end_are_printed():
@@ -93,10 +108,10 @@ def test_a_slow_start_is_printed_once():
 @pytest.mark.parametrize(
     ("stamps", "step_seconds", "line"),
     [
-        ({}, 0.5, "resumed from step 80; lost about 12.0 s: a pause of 2.0 s and 20 repeated steps"),
-        ({}, 0.0, "resumed from step 80; lost a pause of 2.0 s and 20 repeated steps"),
+        ({}, 0.5, "resumed from step 80; lost 12.0 s"),
+        ({}, 0.0, "resumed from step 80; lost at least 2.0 s"),
         ({"repeated_steps": 0}, 0.5, "resumed from step 80; lost 2.0 s"),
-        ({"repeated_steps": -1, "step": -1}, 0.5, "restarted; lost 2.0 s, plus any steps that it repeats"),
+        ({"repeated_steps": -1, "step": -1}, 0.5, "restarted; lost at least 2.0 s"),
     ],
 )
 def test_a_recovery_names_its_step_and_the_lost_time(stamps, step_seconds, line):
@@ -176,7 +191,7 @@ def test_an_attached_command_skips_earlier_restarts_and_stops_asking():
 
 
 def test_steps_that_only_the_coordinator_has_counted_are_a_lower_bound():
-    assert recovery_line(replace(incident(repeated_steps=-1), last_step=90), 0.0).endswith("at least 10 repeated steps")
+    assert recovery_line(replace(incident(repeated_steps=-1), last_step=90), 0.5).endswith("lost at least 7.0 s")
 
 
 def test_a_recovery_is_asked_for_even_if_all_requests_came_too_soon():
@@ -233,7 +248,7 @@ RESUMED, LOST = "resumed from step 80", "resumed from step 80; lost 2.0 s"
         ("kill step", []),
         ("kill step same", [f"{LOST}; same"]),
         ("kill same wait wait step", [f"{LOST}; same"]),
-        ("kill step wait same wait end", [LOST, f"{RESUMED}; same"]),
+        ("kill step wait same wait end", [LOST, "same"]),
         ("kill step other wait end", [LOST, "warning: other"]),
         ("kill other wait", ["warning: other"]),
         ("kill step same second", [f"{LOST}; same", f"{RESUMED}; second"]),

@@ -15,7 +15,7 @@ from seamark._protocol.messages import (
     StopJob,
     TrainingReport,
 )
-from seamarkd.cli.run.job_end import NO_KEPT_STATE, NO_KNOWN_STEP, Command, saved_lines
+from seamarkd.cli.run.job_end import NO_KEPT_STATE, NO_KNOWN_STEP, Command, advice_lines, what_is_saved
 from seamarkd.cli.run.next_command import command_line
 from seamarkd.cli.run.progress import progress_line
 from seamarkd.coordinator.model.jobs.record import record, restored
@@ -55,12 +55,14 @@ def stopping(reports: list[Report]) -> Bench:
 
 def lines_of(bench: Bench, command: str = "") -> list[str]:
     bench.all_stopped()
-    return saved_lines(
-        status(restored(bench.now, record(bench.job), []), bench.now), Command(command.split(), 1) if command else None
-    )
+    last = status(restored(bench.now, record(bench.job), []), bench.now)
+    saved = what_is_saved(last).replace(NO_KNOWN_STEP, UNKNOWN)
+    advice = advice_lines(last, Command(command.split(), 1) if command else None)
+    return [*filter(None, saved.split("; ")), *advice]
 
 
 LAST = TrainingReport("/d", 20, 21)
+UNKNOWN = "no known step"
 NONE = "no finished step is lost"
 EXPECTS_FALL = TrainingReport("/d", may_fall=True)
 FALLS = "a resume from that step may not be exact, so the next job may repeat steps or stop"
@@ -70,7 +72,7 @@ OPEN = "13 finished steps are lost: the emergency checkpoint of step 20 was not 
 @pytest.mark.parametrize(
     ("reports", "step", "loss"),
     [
-        ([ends(0)], 8, NONE),
+        ([ends(8)], 8, NONE),
         ([runs(12)], 8, "at least 4 finished steps are lost"),
         ([runs(12), ends(14), ends(13)], 8, "6 finished steps are lost"),
         ([LAST], 8, OPEN),
@@ -109,7 +111,11 @@ def test_each_training_counts_its_own_steps() -> None:
 
 def test_a_training_without_a_directory_loses_all_steps() -> None:
     lines = lines_of(stopping([TrainingReport(""), ends(7)]))
-    assert lines == [NO_KNOWN_STEP, "7 finished steps are lost: the run has no checkpoint directory"]
+    assert lines == [UNKNOWN, "7 finished steps are lost: the run has no checkpoint directory"]
+
+
+def test_ranks_that_have_not_restored_the_saved_step_do_not_vouch_for_it() -> None:
+    assert NONE not in lines_of(stopping([*begins(), ends(0)]))
 
 
 def test_a_job_without_steps_says_nothing() -> None:
@@ -146,7 +152,7 @@ def test_a_last_save_that_a_restart_has_cut_off_is_not_shown() -> None:
 
 def test_the_last_save_is_shown_until_it_is_complete() -> None:
     bench = stopping([*begins(), LAST])
-    assert progress_line(status(bench.job, 0.0), "").plain.endswith("is saving step 20 to /d; Ctrl-C skips the wait")
+    assert progress_line(status(bench.job, 0.0), "").plain.endswith("its state to /d; Ctrl-C skips the wait")
     tell(bench, [SaveReport("/d", 20)])
     assert status(bench.job, 0.0).sentence == "stops the workers"
 

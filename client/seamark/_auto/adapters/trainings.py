@@ -45,11 +45,11 @@ from seamark._torch.group import barrier, gather, of_rank, own_rank
 from seamark._worker.connection.notices import some, tell_user
 
 
-def name_protected(what: str) -> None:
-    """Tells the user to which loop or trainer auto-resume is attached, and which files are saved with its state."""
+def name_protected(what: str, place: str) -> None:
+    """Tells the user to which loop or trainer auto-resume is attached, and where it saves."""
     script = current_run()
-    files = f"; {script.travel.description}" if script and script.travel and script.travel.description else ""
-    tell_user(f"auto-resume is attached to {what}{files}")
+    files = ", with the run's outputs" if script and script.travel and script.travel.is_on else ""
+    tell_user(f"auto-resume is attached to {what}, and saves to {shown_path(place)}{files}")
 
 
 def packed_files(script: ScriptRun) -> PackedState:
@@ -324,7 +324,7 @@ class RecordedTraining(TrainerRecord):
     def how_to_restart(self) -> str:
         """The clause that says how to discard the state that an earlier job has left."""
         place = self._script.directory if self._event.loop[0] else self.directory
-        return f"to start again, remove {place} or use --from-scratch"
+        return f"to start again, remove {shown_path(place)} or use --from-scratch"
 
     def begin_rerun(self, snapshot_at: float) -> None:
         """Protects the outputs from the code that runs again with later weights."""

@@ -382,12 +382,7 @@ class Outputs:
         self.links[path] = first
         self._record.add(self._event(path, "link", is_new=True))
         self.make_again(first)
-        # With a dated log per rank, a large job would use up its notes, and leave no room for warnings.
-        tell = log_only if self._record.rank else tell_user
-        tell(
-            f"the run keeps its output in {shown_path(first)}. Until the run ends, each new name that the script "
-            "gives this output is a symlink to that path"
-        )
+        log_only(f"the run keeps its output in {shown_path(first)}. Until the run ends, {shown_path(path)} links to it")
         return True
 
     # --- what the script has done --------------------------------------------------------------------------

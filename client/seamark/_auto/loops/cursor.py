@@ -25,7 +25,6 @@ from seamark._auto.run.script_run import ScriptRun
 from seamark._base.aborts import RunRefused
 from seamark._base.exceptions import RestartAbort
 from seamark._base.job_settings import Overhead
-from seamark._base.shown_paths import shown_path
 from seamark._engine.lifecycle import Lifecycle
 from seamark._state.census.iterators import Taker
 from seamark._state.encoding import from_bytes, to_bytes
@@ -116,8 +115,7 @@ class Cursor:
         if own_rank() == 0:
             *outer, inner = self._training_levels()
             around = f", inside the loop at {outer[0].site}" if outer else ""
-            where = shown_path(self.script.directory)
-            name_protected(f"the loop at {inner.site}{around}, and saves to {where}")
+            name_protected(f"the loop at {inner.site}{around}", self.script.directory)
 
     # --- saving a position ---------------------------------------------------------------------------------
 

@@ -19,7 +19,8 @@ from seamark._auto.run.closing import ClosingOrder, close_after_success
 from seamark._auto.run.ending import ENDED, Ending
 from seamark._auto.sync.disks import disk_of
 from seamark._auto.sync.of_run import Travel
-from seamark._worker.connection.notices import print_line
+from seamark._base.shown_paths import shown_path
+from seamark._worker.connection.notices import some, tell_user
 from seamark._worker.host import launched
 from seamark._worker.host.host_memory import HostMemory
 
@@ -45,8 +46,10 @@ class Finishing:
         named = {os.path.abspath(word.rpartition("=")[2]) for word in argv[1:]}
         named |= {parent for path in named for parent in ancestors(path)}
         links = [path for path in self.outputs.links if path not in named]
-        for link in links:
-            print_line(f"the output that the script calls {link} is in {self.outputs.links[link]}")
+        # With a dated log per rank, a large job would use up its notes, and leave no room for warnings.
+        if links and not self.record.rank:
+            first = tuple(dict.fromkeys(shown_path(self.outputs.links[link]) for link in links))
+            tell_user(f"the run keeps its output under the names from before the restart: {some(first, ', ')}", first)
         return links
 
     def end_rank(self, trainings: Sequence[TrainingStarted], links: list[str], *, may_start_ranks: bool) -> None:

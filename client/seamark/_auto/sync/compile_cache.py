@@ -23,10 +23,11 @@ from seamark._auto.sync import cache_entries, disks
 from seamark._auto.sync.cache_entries import Contents
 from seamark._auto.sync.lists import HOST, decoded, digest_of, encoded
 from seamark._base.job_settings import KEEP_COMPILE_CACHE
+from seamark._base.shortening import size_in_words
 from seamark._base.urls import is_url
 from seamark._objects.locations import any_store
 from seamark._objects.store import ObjectStore
-from seamark._worker.connection.notices import print_line, tell_user
+from seamark._worker.connection.notices import log_only, tell_user
 from seamark._worker.host.host_memory import HostMemory
 
 COMPILED = f"{OUTPUTS}/compiled"
@@ -220,7 +221,7 @@ def _restore(folder: str, use: CacheUse, stored: StoredCache, roots: Mapping[str
                 count, size = count + 1, size + sizes[name]
     if count:
         places = " and ".join(dict.fromkeys(roots.values()))
-        print_line(f"restored {count:,} of the compile cache's entries in {places}, {size / 1e6:,.1f} MB")
+        log_only(f"restored {count:,} of the compile cache's entries in {places}, {size_in_words(size)}")
 
 
 def _packs_in(store: ObjectStore, *, is_own: bool) -> Iterator[dict[str, Contents]]:

@@ -23,7 +23,7 @@ from seamark._base.shown_paths import shown_path
 from seamark._engine.training_run import TrainingRun
 from seamark._objects.bucket import SIGNALS, has_input
 from seamark._torch.group import default_store, gather, own_rank, world_size
-from seamark._worker.connection.notices import log_only, some, tell_user
+from seamark._worker.connection.notices import log_only, some, tell_detail, tell_user
 
 LOOK_EVERY = 0.05
 FAILED = 1 << 20
@@ -71,9 +71,9 @@ def dispatch_outputs(travel: Travel, run: TrainingRun, host: str, directories: l
         soon = travel.is_on and len(hosts) > 1 and any(is_new for _, _, is_new, _ in answers)
         run.snapshots.memory.parcels = sender
         run.send_outputs_with(sender, courier.__name__, lists.encoded(order), soon=soon)
-    if travel.is_on and own_rank() == 0 and not travel.description:
+    if travel.is_on and own_rank() == 0:
         places = some([os.path.join(shown_path(path), "") for path in directories], ", ") or "its directories"
-        travel.description = (
+        tell_detail(
             f"the files that the run writes below {places} are copied to {os.path.dirname(order.directory)} "
             "(--exclude-output, --no-copy-outputs)"
         )

@@ -12,7 +12,7 @@ from seamark._base.shell import seamark_command
 from seamark._base.shown_paths import shown_path
 from seamark._checkpoint_files.saving import writing
 from seamark._objects.chunks import DamagedObject
-from seamark._worker.connection.notices import print_line, some, tell_user
+from seamark._worker.connection.notices import log_only, some, tell_user
 
 
 def restore_outputs_of(parent: str, moment: Moment, working: str) -> list[str]:
@@ -41,7 +41,7 @@ def restore_outputs_of(parent: str, moment: Moment, working: str) -> list[str]:
             written += [f"./{path}" for path in files if outcomes.get(path) == "written"]
             missing += [path for path in files if outcomes.get(path) != "written"]
     if written:
-        print_line(f"restored {len(written):,} of the parent's files in {working}")
+        log_only(f"restored {len(written):,} of the parent's files in {working}")
     if missing:
         download = seamark_command("checkpoints download", shown_path(parent))
         tell_user(

@@ -63,7 +63,6 @@ class Travel:
     Attributes:
         order: what the sender needs to know. It is complete once a training loop has begun.
         is_on: whether the job's outputs travel. It is known once a training loop has begun.
-        description: in rank 0, the sentence that says which outputs travel, if any do.
         has_ended: whether the script has ended, so that only the final outputs are sent.
         local_ranks: the ranks on this host.
         compile_cache: the host's compile cache, if that travels.
@@ -74,7 +73,6 @@ class Travel:
         self._record, working = record, record.roots["."]
         self._arrival: Arrival | None = None
         self.is_on = self.has_ended = False
-        self.description = ""
         self.local_ranks: list[int] = []
         self.ledger = Ledger(launched.job_memory() or HostMemory.private(), number)
         self.ledger.mark(Mark(int(record.restarts), trains=False, at=time.time()))

@@ -19,7 +19,8 @@ from seamark._auto.sync.ledger import Holdings, Restored
 from seamark._auto.sync.lists import OutputEntry, OutputList, Shelf
 from seamark._auto.sync.sending import LOGS, signature
 from seamark._auto.sync.unpacking import Outcome, Unpacker, downloads, is_valid
-from seamark._worker.connection.notices import print_line, some, tell_user
+from seamark._base.shortening import size_in_words
+from seamark._worker.connection.notices import log_only, print_line, some, tell_user
 
 MOST_VERSIONS = 8
 LINE_EVERY = 10.0
@@ -228,7 +229,7 @@ class Restorer:
     def _tell(self, base: str, written: list[str], wanted: Wanted) -> None:
         count = sum(wanted[path][0].kind == "file" for path in written)
         if count and not self.damaged:
-            print_line(f"restored {count:,} of the run's files in {base}, {self._bytes / 1e6:,.1f} MB")
+            log_only(f"restored {count:,} of the run's files in {base}, {size_in_words(self._bytes)}")
         self._bytes = 0
 
     def _name_both(self, moved: list[str], beside: list[str]) -> None:

@@ -267,7 +267,7 @@ class TrainerAdapter:
         script_handlers.WATCHERS.add(self._attributes)
         self._note_end(has_ended=False)
         if own_rank() == 0:
-            name_protected(name)
+            name_protected(name, self.directory)
 
     def _restore_first_names(self) -> None:
         if self._script:

@@ -33,6 +33,8 @@ GPU_WAIT = "gpu wait"
 """The code of a note which says that a restart waits for GPU memory, or that this wait is over."""
 OF_ONE_RANK = "of one rank"
 """The code of a note with its sender's rank in a name, until the same note of another rank is joined with it."""
+DETAIL = "detail"
+"""The code of a note that asks nothing of the user. Only ``--verbose`` and ``seamark why`` show it."""
 OTHER_NOTE = "other"
 """The code of any other note."""
 

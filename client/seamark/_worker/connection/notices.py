@@ -64,6 +64,15 @@ def tell_user(text: str, whole_list: tuple[str, ...] = (), *, code: str = "", op
             handler.handle(log.makeRecord(log.name, logging.WARNING, __file__, 0, "%s", (text,), None))
 
 
+@functools.cache
+def tell_detail(text: str) -> None:
+    """Sends a note that asks nothing of the user, for ``seamark run --verbose`` and ``seamark why``."""
+    from seamark._protocol.messages.advice import DETAIL, Note
+
+    log_only(text)
+    send_report(Note(_sendable(text), DETAIL), may_hurry=True)
+
+
 def _sender() -> NoteSender | None:
     """Returns this rank's place according to torchrun's variables, or None if they are not set."""
     from seamark._protocol.messages.advice import NoteSender

@@ -43,7 +43,7 @@ from seamark._protocol.messages import (
 )
 from seamarkd.cli.job_history import PastJob, inherited_difference
 from seamarkd.cli.run.debugger_prompt import interrupt_prompt
-from seamarkd.cli.run.job_end import ENDS_AGAIN, Command, exit_code, saved_lines, suggestion
+from seamarkd.cli.run.job_end import ENDS_AGAIN, Command, advice_lines, exit_code, suggestion, what_is_saved
 from seamarkd.cli.run.job_signals import ENDING_SIGNALS, JobSignals
 from seamarkd.cli.run.launchers import PROGRAM
 from seamarkd.cli.run.nonblocking_output import drain_stderr, in_background
@@ -104,7 +104,7 @@ class Follower:
         job: the job's name.
         output: prints what the ranks write; None if that is not wanted.
         grace: seconds that the ranks have to end after a signal; None for the defaults.
-        verbose: also print each routine phase, and the progress at intervals.
+        verbose: also print the details, each routine phase, and the progress at intervals.
         is_launcher: whether the job runs in this command, and not on a standing cluster.
         stops_at: which of SIGINT and SIGTERM stop the job. The other ones end only this command.
     """
@@ -164,7 +164,7 @@ class Follower:
         self._restart_line = ""
         """The sentence that was printed during the present restart of all workers."""
         self._notice = ""
-        self._notes = Notes()
+        self._notes = Notes(verbose=verbose)
         self._signal_fd = -1
         """A file descriptor that becomes readable when a signal arrives."""
         self._printed = ""
@@ -199,7 +199,7 @@ class Follower:
             self._restart_warning.call_off()
         self._signals.save_timeout = SAVE_TIMEOUT.read_or_default(spec.env)
         self._continue_hint = f"the same command{continue_options and ' with '}{continue_options}"
-        return self._to_the_end(lambda: self._submit(spec, resume, copies, host), f", logs in {spec.log_dir}")
+        return self._to_the_end(lambda: self._submit(spec, resume, copies, host), spec.log_dir)
 
     def detach(self, spec: JobSpec, resume: Resume, copies: str, host: str = "") -> int:
         """Submits the job as `run` does, prints its name, and returns the command's exit code at once."""
@@ -258,7 +258,7 @@ class Follower:
         if self._output is not None:
             self._output.prepare()
 
-    def _to_the_end(self, begin: Callable[[], JobStatus], note: str) -> int:
+    def _to_the_end(self, begin: Callable[[], JobStatus], log_dir: str) -> int:
         previous = {signum: signal.signal(signum, self._on_signal) for signum in SIGNALS}
         if signal.getsignal(signal.SIGTSTP) is signal.SIG_DFL:
             signal.signal(signal.SIGTSTP, self._on_ctrl_z)
@@ -267,7 +267,10 @@ class Follower:
         woken_before = signal.set_wakeup_fd(signals, warn_on_full_buffer=False)
         try:
             status = begin()
-            self._print(f"job {self._job}{note}")
+            if self._command:
+                self._print_detail(f"job {self._job}, logs in {log_dir}")
+            else:
+                self._print(f"job {self._job}")
             if self._console.is_terminal and can_redraw() and not in_background():
                 self._live = _live_line(self._console)
                 self._live.start()
@@ -348,11 +351,10 @@ class Follower:
         self._show_recoveries(status)
         self._show_restart(status)
         has_new_pids = status.pids != self._pids and len(status.pids) == status.world_size
-        # Programs read the pids from a file or a pipe.
-        if status.state == "RUNNING" and has_new_pids and (self._verbose or not self._console.is_terminal):
+        if status.state == "RUNNING" and has_new_pids:
             new, self._pids = status.pids.items() - self._pids.items(), status.pids
             ranks = sorted((int(member.rpartition("/")[2]), pid) for member, pid in new)
-            self._print(listed((f"rank {rank} pid {pid}" for rank, pid in ranks), PIDS_SHOWN) if ranks else "")
+            self._print_detail(listed((f"rank {rank} pid {pid}" for rank, pid in ranks), PIDS_SHOWN) if ranks else "")
         if back := self._returns.take(status):
             self._print(of_job(status, back))
         if status.state in ("STARTING", "RUNNING"):
@@ -461,6 +463,10 @@ class Follower:
         for line in suggestion(note, self._command):
             self._print(line)
 
+    def _print_detail(self, text: str) -> None:
+        if self._verbose:
+            self._print(text)
+
     def _print(self, text: str | Text) -> None:
         if text:
             if self._screen.end():
@@ -490,39 +496,44 @@ class Follower:
 
     def _conclude(self, status: JobStatus) -> int:
         self._show_notes(status)
-        good = status.state == "SUCCEEDED"
         self._show_last_recoveries(status)
-        result, has_failed = result_line(status, self._recoveries), status.state in FAILED_STATES
-        # As in a traceback, the cause of a failure comes last. So does the summary of a success.
-        self._print("" if has_failed or good else result)
+        has_failed = status.state in FAILED_STATES
         if status.log_tail and has_failed and not self._has_shown_cause(status):
             self._print(LOG_TAIL)
             for text in status.log_tail:
                 self._print(f"  {text.expandtabs()}")
-        done = sum(dataset.done for dataset in status.datasets)
-        total = sum(dataset.total for dataset in status.datasets)
-        if self._continue_hint and 0 < done < total:
-            self._print(f"{done} of {total} shards are done: {self._continue_hint} continues with the others")
         self._show_differences(status)
-        if status.incidents:
+        if status.incidents and (has_failed or self._verbose):
             what = "restart" if restarts_of(status) else "failure"
             self._print(f"the cause and the cost of each {what}: {seamark_command('why', status.job)}")
-        self._print(result if has_failed else "")
-        self._print_suggestion(Note(status.result, status.end_code, status.end_options))
         said = [*self._notes.printed, *(line.text for line in status.last_lines)]
         if not any(status.unsaved in text for text in said):
             self._print(status.unsaved)
         terminated = self._signals.terminated
-        may_look = self._verbose or self._has_checkpoint_dir
-        lines = saved_lines(
-            status, self._command, terminated=terminated, says_if_none_is_kept=may_look, is_watcher=not self._command
-        )
-        if good and len(lines) == 1:
-            result.append(printable(f"; {lines.pop()}"))
-        for text in lines:
+        code = exit_code(status, terminated=terminated, has_own_cluster=self._has_own_cluster)
+        self._show_result(status, is_preempted=status.state == "CANCELLED" and code == TERMINATED)
+        done = sum(dataset.done for dataset in status.datasets)
+        total = sum(dataset.total for dataset in status.datasets)
+        if self._continue_hint and 0 < done < total:
+            self._print(f"{done} of {total} shards are done: {self._continue_hint} continues with the others")
+        for text in advice_lines(status, self._command, is_watcher=not self._command):
             self._print(text)
-        self._print(result if good else "")
-        return exit_code(status, terminated=terminated, has_own_cluster=self._has_own_cluster)
+        return code
+
+    def _show_result(self, status: JobStatus, *, is_preempted: bool) -> None:
+        """Prints how the job has ended and what it has saved. These share a line, except after a failure."""
+        may_look = self._verbose or self._has_checkpoint_dir
+        saved = what_is_saved(status, terminated=self._signals.terminated, says_if_none_is_kept=may_look)
+        # The line about this command's own signal has given the reason.
+        is_said = status.result == f"stopped: {self._signals.reason}"
+        shown = replace(status, result="") if is_said else status
+        result = result_line(shown, self._recoveries, is_preempted=is_preempted)
+        if status.state in FAILED_STATES:
+            self._print(result)
+            self._print_suggestion(Note(status.result, status.end_code, status.end_options))
+            self._print(saved)
+        else:
+            self._print(result + printable(f"; {saved}" if saved else ""))
 
 
 def _live_line(console: Console) -> Live:

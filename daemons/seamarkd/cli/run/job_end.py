@@ -75,37 +75,42 @@ def _how_to_begin_anew(command: Command) -> list[str]:
     ]
 
 
-def saved_lines(
-    status: JobStatus,
-    command: Command | None,
-    *,
-    terminated: bool = False,
-    says_if_none_is_kept: bool = True,
-    is_watcher: bool = False,
-) -> list[str]:
-    """Returns the lines that say which steps an ended job has saved, and how it goes on.
+def what_is_saved(status: JobStatus, *, terminated: bool = False, says_if_none_is_kept: bool = True) -> str:
+    """Says which steps an ended job has saved and lost.
 
     Args:
         status: the job's last status.
-        command: None if another command has submitted the job.
         terminated: whether this command has received SIGTERM.
         says_if_none_is_kept: whether the user may look for a checkpoint of a job that has succeeded.
-        is_watcher: whether this is ``--attach`` to a job of a standing cluster, which can submit the job again.
     """
-    lines = []
+    clauses = []
     for note in status.last_lines:
         match note.code:
             case messages.NO_KNOWN_STEP:
                 may_train = status.step > 0 or status.tracked or terminated or len(status.last_lines) > 1
                 if may_train and status.state != "SUCCEEDED" and not status.datasets:
-                    lines.append(NO_KNOWN_STEP)
-            case messages.NO_KEPT_STATE:
-                if says_if_none_is_kept:
-                    lines.append(NO_KEPT_STATE)
-            case messages.RESUME | messages.RESUME_IF_LOADED:
-                lines += _how_to_resume(status, note, command, is_watcher=is_watcher)
-            case _:
-                lines += [note.text, *suggestion(note, command)]
+                    clauses.append(NO_KNOWN_STEP)
+            case messages.NO_KEPT_STATE if says_if_none_is_kept:
+                clauses.append(NO_KEPT_STATE)
+            case "" if not note.options:
+                clauses.append(note.text)
+    return "; ".join(clauses)
+
+
+def advice_lines(status: JobStatus, command: Command | None, *, is_watcher: bool = False) -> list[str]:
+    """Returns the lines that say how an ended job goes on.
+
+    Args:
+        status: the job's last status.
+        command: None if another command has submitted the job.
+        is_watcher: whether the job is one of a standing cluster, which can submit it again.
+    """
+    lines = []
+    for note in status.last_lines:
+        if note.code in (messages.RESUME, messages.RESUME_IF_LOADED):
+            lines += _how_to_resume(status, note, command, is_watcher=is_watcher)
+        elif note.text and (note.code or note.options):
+            lines += [note.text, *suggestion(note, command)]
     return lines
 
 

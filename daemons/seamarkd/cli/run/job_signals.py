@@ -121,6 +121,14 @@ class JobSignals:
         """Whether SIGTERM or a confirmed Ctrl-C was received."""
         return self.terminated or self._interrupted_at is not None
 
+    @property
+    def reason(self) -> str:
+        """Why this command stops the job, for the job's result; empty if it does not."""
+        if not self.wants_stop:
+            return ""
+        reason = SIGTERM if self.terminated else CTRL_C
+        return f"{reason} ({self._sender})" if self._sender else reason
+
     def received(self, now: float, signum: int) -> str:
         """Records a signal, and returns a message to print immediately or an empty string."""
         if signum in ENDING_SIGNALS and signum not in self._stops_at and not self.wants_stop:
@@ -206,9 +214,7 @@ class JobSignals:
             return None
         self._stop_asked_at = now
         self._asked = asked
-        reason = SIGTERM if self.terminated else CTRL_C
-        if self._sender:
-            reason += f" ({self._sender})"
+        reason = self.reason
         interrupt = not self.terminated
         # With this flag, the coordinator gives the ranks the job's own time to save.
         preempted = self.grace is None

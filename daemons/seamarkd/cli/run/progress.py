@@ -11,6 +11,7 @@ from rich.text import Text
 from seamark._protocol import cause_codes
 from seamark._protocol.messages import (
     CONTINUED_WITHOUT,
+    DETAIL,
     DIFFERS,
     FELL_BACK,
     IS_RUNNING,
@@ -30,18 +31,22 @@ from seamarkd.views.text import styled
 
 SECONDS = re.compile(r"(?<=waited for )\d+ s")
 """Matches the elapsed time in a waiting job's status, which is ignored when statuses are compared."""
-SLOW = 30.0
+SLOW = 120.0
 """Seconds after which a routine phase, such as the imports, is printed although nothing has failed."""
 MAX_REQUESTS = 5
 """The max number of requests for one restart's cost. Some scripts never report it, and the reply can be large."""
-VERDICT_WAIT = 3.0
-"""Seconds for which the line of a resume waits for its verdict, and a difference for that line."""
+SLOW_SAVE = 5.0
+"""Seconds after which an emergency checkpoint is printed."""
+VERDICT_WAIT = 600.0
+"""Seconds for which the line of a resume waits for its verdict, which needs the repeated steps."""
+DIFFERENCE_WAIT = 3.0
+"""Seconds for which a difference waits for the line of its resume."""
 NOTE_WAIT = 1.0
 """Seconds for which a note about one rank's file waits for the same note of the other ranks."""
 
 
 class Events:
-    """Picks the statuses that are printed without ``--verbose``: failures, waits and saves, each once."""
+    """Picks the statuses that are printed without ``--verbose``: failures, waits and slow phases, each once."""
 
     def __init__(self) -> None:
         self._state, self._since, self._is_printed = "", 0.0, False
@@ -61,9 +66,11 @@ class Events:
             has_waited = self._is_interrupted and status.incidents == self._incidents
             self._is_interrupted, self._incidents = False, status.incidents
             return "is running" if has_waited else ""
-        if self._is_printed or (status.activity in ROUTINE and now - self._since < SLOW):
+        patience = SLOW_SAVE if status.activity == IS_SAVING else SLOW if status.activity in ROUTINE else 0.0
+        if self._is_printed or now - self._since < patience:
             return ""
-        self._is_printed = self._is_interrupted = True
+        self._is_printed = True
+        self._is_interrupted |= status.activity not in ROUTINE
         if status.activity != IS_SAVING:
             self._event = state
         return activity(status)
@@ -91,16 +98,18 @@ class Returns:
 
 
 class Notes:
-    """Picks the notes of a job that are printed: each once, and in their order."""
+    """Picks the notes of a job that are printed: each once, and in their order. Details need ``verbose``."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, verbose: bool = False) -> None:
+        self._verbose = verbose
         self.printed: set[str] = set()
         self.due_at = math.inf
         """The time at which `take` has a note, even if nothing more is heard."""
 
     def take(self, status: JobStatus, now: float) -> list[str]:
         """Returns the notes to print now."""
-        new = [text for text in status.notes if text not in self.printed]
+        details = {note.text for note in status.coded_notes if note.code == DETAIL and not self._verbose}
+        new = [text for text in status.notes if text not in self.printed and text not in details]
         of_one_rank = {note.text for note in status.coded_notes if note.code == OF_ONE_RANK}
         waiting = [text for text in new if text in of_one_rank]
         if waiting and now < self.due_at and status.state not in ENDED:
@@ -206,9 +215,8 @@ class Recoveries:
             if one.number in self._counted:
                 continue
             self._counted.add(one.number)
-            steps = max(0, repeated_steps(one))
-            self._lost += pause(one) + steps * self._step_seconds
-            self._measured += not is_lower_bound(one) and (steps == 0 or self._step_seconds > 0)
+            self._lost += lost_seconds(one, self._step_seconds)
+            self._measured += is_measured(one, self._step_seconds)
         has_succeeded = is_checked and last is not None and last.state == "SUCCEEDED"
         if has_succeeded and new and not has_recovered(new[-1]) and (step := restored_step(new[-1])) > 0:
             lines.append(Resumed(new[-1].number, step, f"resumed from step {step}"))
@@ -217,7 +225,7 @@ class Recoveries:
 
 
 class Verdicts:
-    """Adds each verdict to the line of its resume, or gives it a line of its own if they are too far apart."""
+    """Adds each verdict to the line of its resume, or gives it a line of its own if that is printed already."""
 
     def __init__(self) -> None:
         self.has_shown_difference = False
@@ -225,6 +233,8 @@ class Verdicts:
         self._checks: list[tuple[ResumeCheck, float]] = []
         self._held: list[tuple[Resumed, float]] = []
         """Like ``_checks``, what is not printed yet, each with the time until which it may wait."""
+        self._unjudged: set[tuple[int, int]] = set()
+        """The incident and the step of each resume that was printed without its verdict."""
 
     @property
     def due_at(self) -> float:
@@ -255,12 +265,15 @@ class Verdicts:
                 if own and own[0][0].verdict.outcome not in (DIFFERS, FELL_BACK):
                     self._checks.remove(own[0])
                     line += f"; {own[0][0].verdict.text}"
+                else:
+                    self._unjudged.add(resumed[:2])
                 lines.append((resumed.incident, of_job(status, line)))
         for check, until in self._checks.copy():
             if check.incident <= reported or has_ended or now >= until:
                 self._checks.remove((check, until))
-                line = verdict_line(check.verdict)
                 is_warning = check.verdict.outcome == DIFFERS
+                is_late = (check.incident, check.verdict.resumed_from) in self._unjudged
+                line = check.verdict.text if is_late and not is_warning else verdict_line(check.verdict)
                 self.has_shown_difference |= is_warning
                 lines.append((check.incident, styled((line, "yellow")) if is_warning else of_job(status, line)))
         return [line for _, line in sorted(lines, key=lambda each: each[0])]
@@ -268,7 +281,7 @@ class Verdicts:
 
 def _patience_for(check: ResumeCheck) -> float:
     """Returns the seconds for which a verdict waits for the line of its resume. A fall comes before that line."""
-    return {DIFFERS: VERDICT_WAIT, FELL_BACK: 0.0}.get(check.verdict.outcome, math.inf)
+    return {DIFFERS: DIFFERENCE_WAIT, FELL_BACK: 0.0}.get(check.verdict.outcome, math.inf)
 
 
 def has_recovered(incident: Incident) -> bool:
@@ -276,9 +289,15 @@ def has_recovered(incident: Incident) -> bool:
     return any(stamps.first_step >= 0 for stamps in incident.stamps.values()) and pause(incident) > 0
 
 
-def is_lower_bound(incident: Incident) -> bool:
-    """Whether no host has kept its memory, so that the coordinator counts the repeated steps, and may miss some."""
-    return all(stamps.repeated_steps < 0 for stamps in incident.stamps.values())
+def lost_seconds(incident: Incident, step_seconds: float) -> float:
+    """Returns the pause of an incident, plus its repeated steps at the pace of ``step_seconds``."""
+    return pause(incident) + max(0, repeated_steps(incident)) * step_seconds
+
+
+def is_measured(incident: Incident, step_seconds: float) -> bool:
+    """Whether `lost_seconds` has the whole cost. If no host has kept its memory, some repeated steps may be unknown."""
+    is_counted = any(stamps.repeated_steps >= 0 for stamps in incident.stamps.values())
+    return is_counted and (repeated_steps(incident) <= 0 or step_seconds > 0)
 
 
 def recovery_line(incident: Incident, step_seconds: float) -> str:
@@ -289,25 +308,21 @@ def recovery_line(incident: Incident, step_seconds: float) -> str:
         return f"{resumed} after a pause of {format_duration(paused)}"
     if incident.outcome == CONTINUED_WITHOUT:
         resumed = f"{resumed} without the lost ranks" if step >= 0 else "continued without the lost ranks"
-    may_be_more = is_lower_bound(incident)
-    if steps <= 0:
-        more = ", plus any steps that it repeats" if may_be_more else ""
-        return f"{resumed}; lost {format_duration(paused)}{more}"
-    at_least = "at least " if may_be_more else ""
-    parts = f"a pause of {format_duration(paused)} and {at_least}{counted(steps, 'repeated step')}"
-    total = f"about {format_duration(paused + steps * step_seconds)}: " if step_seconds > 0 else ""
-    return f"{resumed}; lost {total}{parts}"
+    at_least = "" if is_measured(incident, step_seconds) else "at least "
+    return f"{resumed}; lost {at_least}{format_duration(lost_seconds(incident, step_seconds))}"
 
 
-def result_line(status: JobStatus, recoveries: Recoveries) -> Text:
+def result_line(status: JobStatus, recoveries: Recoveries, *, is_preempted: bool = False) -> Text:
     """Describes how a job has ended, with its restarts, the time that they have lost, and the verdicts on them."""
     # The time under earlier masters is not part of this job's.
     lost = recoveries.lost_time(restarts_of(status), math.inf if status.inherited else status.running_for)
     facts = ", ".join(filter(None, (f"{status.running_for:.1f} s", restarts_in_words(status), lost)))
     if verdicts := counts_line(status.checks.counts) if status.checks else "":
         facts += f"; {verdicts}"
-    state = status.state.lower(), "green" if status.state == "SUCCEEDED" else "red"
-    return styled(f"job {status.job} ", state, f": {status.result.removeprefix('stopped: ')} ({facts})")
+    state = "preempted" if is_preempted else status.state.lower()
+    colour = "green" if status.state == "SUCCEEDED" else "red"
+    reason = f": {status.result.removeprefix('stopped: ')}" if status.result else ""
+    return styled(f"job {status.job} ", (state, colour), f"{reason} ({facts})")
 
 
 def activity(status: JobStatus) -> str:

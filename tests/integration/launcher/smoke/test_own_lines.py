@@ -23,7 +23,6 @@ def test_a_failure_prints_its_cause_the_resumed_step_and_the_lost_time_but_no_ro
         assert re.search(
             r"(?s)is attached.*killed by SIGKILL.*resumed from step \d+; lost .*succeeded.*is step 20 in", run.text()
         )
-        # The four lines of a healthy job, three for the resume, and the hint at seamark why.
-        assert len(run.text().splitlines()) <= 4 + 3 + 1, run.text()
+        assert len(run.text().splitlines()) == 4, run.text()
         assert re.search(r"\(.*1 restart, lost .*; resumes: 1 ", run.text().splitlines()[-1])
         assert not re.search("ranks ·|(starts|stops) the workers", run.text())

@@ -315,7 +315,7 @@ def test_without_an_agent_a_new_run_continues_from_the_disk(tmp_path: Path, capl
     found, steps = result(simple(8), seamark.track, directory=tmp_path)
     assert (found, steps < 8) == (result(simple(8), Plain)[0], True)
     assert result(simple(11), seamark.track, directory=tmp_path) == (result(simple(11), Plain)[0], 3)
-    assert f"the training continues from step 8, which is saved in {tmp_path}" in notes(caplog)
+    assert f"the training continues from the state in {tmp_path}" in notes(caplog)
     assert torch.load(tmp_path / "step_00000011.pt")["model"]["0.weight"].shape == (4, 3)
 
 

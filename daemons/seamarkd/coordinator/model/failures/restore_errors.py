@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from seamark._base.job_settings import LEAVE_OUT
 from seamark._base.shell import shell_command
 from seamark._base.shortening import RUN_WITH
-from seamark._protocol.messages import RESUME, RESUME_IF_LOADED, SMALLER_BATCH, Cause, ErrorReport, Note
+from seamark._protocol.messages import OTHER_NOTE, RESUME, RESUME_IF_LOADED, SMALLER_BATCH, Cause, ErrorReport, Note
 from seamarkd.common.worker_exits import code_of_exception
 from seamarkd.coordinator.model.failures.script_errors import comes_again
 from seamarkd.coordinator.model.training.saves import GOES_ON
@@ -125,19 +125,23 @@ def with_cures(lines: list[Note], suspicion: Suspicion) -> list[Note]:
     if report.is_earlier_end_known:
         cures = [line for line in lines if line.code not in (RESUME, RESUME_IF_LOADED)]
     else:
-        cures = [*lines, Note("if the run did not have this error before it was saved, the restore may cause it:")]
+        cures = [*lines, _cure("if the run did not have this error before it was saved, the restore may cause it:")]
     if report.variables:
         names = ",".join(filter(None, [suspicion.left_out, *report.variables]))
         purpose = f"to resume without the saved value of {', '.join(report.variables)}"
         cures.append(_with_options(purpose, "--env", f"{LEAVE_OUT}={names}"))
     cures.append(
-        Note("to go back to an earlier checkpoint, add --resume-step N; seamark checkpoints list shows the steps")
+        _cure("to go back to an earlier checkpoint, add --resume-step N; seamark checkpoints list shows the steps")
     )
     if report.is_auto_resumed:
         cures.append(_with_options("to delete the saved state and start again", "--from-scratch"))
     else:
-        cures.append(Note("to start again, move the directory of seamark.track away"))
+        cures.append(_cure("to start again, move the directory of seamark.track away"))
     return cures
+
+
+def _cure(text: str) -> Note:
+    return Note(text, OTHER_NOTE)
 
 
 def _with_options(purpose: str, *options: str) -> Note:

@@ -231,9 +231,11 @@ def last_lines(
     unless = ", unless another checkpoint has them" if saved - own else ""
     losses = [_loss(name, trainings[name], disk, unless, is_named=len(known) > 1) for name, disk in known.items()]
     lines += [Note(loss) for loss in losses if loss][-DIRECTORIES_NAMED:]
-    if own and [*trainings.values()][-1].may_fall:
+    present = next(reversed(trainings.values()), Training())
+    if own and present.may_fall:
         lines.append(Note("a resume from that step may not be exact, so the next job may repeat steps or stop"))
-    elif own and not any(losses) and (present := [*trainings.values()][-1]).ended >= present.running:
+    elif own and not any(losses) and present.ended >= max(present.running, 1):
+        # Ranks that end at step 0 have not restored the saved state, which may be damaged.
         lines.append(Note("no finished step is lost"))
     if saved and not has_succeeded:
         is_resumed = own or any(disk.is_resumed for disk in disks.values())
