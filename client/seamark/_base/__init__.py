@@ -1,4 +1,4 @@
-"""Internal helpers that need only the standard library. Every other part of Seamark may import them.
+"""Internal helpers that don't import torch. Every other part of Seamark may import them.
 
 Processes and the kernel: ``cgroups``, ``container_init``, ``exit_code_file``, ``marks``, ``open_files``,
 ``own_descriptor``, ``proc``, ``scheduling``, ``system_calls``, ``timers`` and ``allowance``.
