@@ -29,8 +29,8 @@ def build_wheel(directory: Path) -> Path:
     return pip_wheel(source, directory)
 
 
-def pip_wheel(source: Path, directory: Path) -> Path:
-    """Builds the wheel of a source tree into the directory, without the network."""
+def pip_wheel(source: Path | str, directory: Path) -> Path:
+    """Builds the wheel of a source tree or a git URL into the directory, without the network."""
     subprocess.run([*PIP, "wheel", *OFFLINE, "--no-build-isolation", "--wheel-dir", directory, source], check=True)
     (wheel,) = directory.glob("*.whl")
     return wheel
