@@ -10,7 +10,7 @@ import pytest
 from harness.hosts import Hosts
 from support.training_hosts import hosts_of
 
-pytestmark = pytest.mark.chaos
+pytestmark = [pytest.mark.long, pytest.mark.chaos]
 
 
 def states(hosts: Hosts) -> dict[str, str]:
@@ -19,7 +19,6 @@ def states(hosts: Hosts) -> dict[str, str]:
     return {node["node"]: node["state"] for node in (*coordinator["nodes"], *coordinator["absent_nodes"])}
 
 
-@pytest.mark.long
 def test_most_hosts_are_stopped_in_order_at_once(tmp_path_factory: pytest.TempPathFactory) -> None:
     home: Path = tmp_path_factory.mktemp("s")
     with hosts_of(home, 3) as hosts:

@@ -28,7 +28,7 @@ from support.spot_machines import run_under_torchrun
 from support.storms import MASTER, Fleet
 
 SCRIPT = PROGRAMS / "unchanged/with_small_outputs.py"
-ROUNDS = size(4, 12)
+ROUNDS = size(3, 12)
 EPOCH_SECONDS = 4.0
 KINDS = {"kill": 2, "loss": 4, "preemption": 3, "shutdown": 1, "freeze": 1, "cut": 1}
 """The methods of `Fleet` that cause a fault, and their weights."""

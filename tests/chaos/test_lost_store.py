@@ -13,7 +13,7 @@ from harness.hosts import Hosts
 from harness.network import Network, NoNamespaces
 from support.standalone import TORCH, descendants_of, wait_for
 
-pytestmark = pytest.mark.chaos
+pytestmark = [pytest.mark.long, pytest.mark.chaos]
 
 SCRIPT = """
 import json, os, pathlib, sys

@@ -15,10 +15,9 @@ from pathlib import Path
 import psutil
 import pytest
 
-from support.proofs import size
 from support.standalone import descendants_of, wait_for
 
-pytestmark = pytest.mark.chaos
+pytestmark = [pytest.mark.long, pytest.mark.chaos]
 
 SCRIPTS = Path(__file__).parents[2] / "scripts"
 NAMES = ("d-01", "d-02")
@@ -101,8 +100,7 @@ def killed(home: Path) -> bool:
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
-@pytest.mark.parametrize("network", size(["IPv4"], list(NETWORKS)))
-@pytest.mark.proof
+@pytest.mark.parametrize("network", NETWORKS)
 def test_hosts_that_know_their_own_names_as_loopback_train_together(
     tmp_path_factory: pytest.TempPathFactory, network: str
 ) -> None:

@@ -11,7 +11,6 @@ import time
 import pytest
 
 from harness.hosts import Hosts
-from support.proofs import size
 
 pytestmark = [pytest.mark.chaos, pytest.mark.waits]
 
@@ -20,10 +19,10 @@ GRACE = 10.0
 QUIET = 1.0
 CUTS = 2
 LOSS = 0.01
-LOSS_SECONDS = size(5.0, 3600.0)
+LOSS_SECONDS = 3600.0
 
 
-@pytest.mark.proof
+@pytest.mark.long
 @pytest.mark.timeout(LOSS_SECONDS + 180.0)
 def test_lost_packets_and_dead_agents_are_nobody_s_death(hosts: Hosts) -> None:
     hosts.network.loss = LOSS

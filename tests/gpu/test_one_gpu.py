@@ -121,7 +121,6 @@ def test_a_rank_that_has_lost_its_cuda_context_is_replaced(home: Path) -> None:
     assert len(pids[1]) == len(set(pids[1])) == 2
 
 
-@pytest.mark.release
 def test_an_nccl_group_is_aborted_and_made_again(home: Path) -> None:
     script = home / "script.py"
     script.write_text(ABORTS_ITS_GROUP)

@@ -21,7 +21,6 @@ for epoch in range(3):
 """
 
 
-@pytest.mark.release
 @pytest.mark.gpus(2)
 @pytest.mark.timeout(400)
 def test_a_kill_changes_no_step(home, monkeypatch):

@@ -163,7 +163,6 @@ def test_a_full_gpu_gives_the_same_snapshot_and_findings(stores, monkeypatch) ->
     assert "too little free memory" in told[0]
 
 
-@pytest.mark.release
 def test_a_training_on_a_gpu_that_is_full_between_its_steps_resumes(tmp_path: Path) -> None:
     def train(steps: int, directory: Path | None) -> list[float]:
         new_process()

@@ -38,6 +38,7 @@ def fill(path: Path) -> None:
                 assert error.errno == errno.ENOSPC
 
 
+@pytest.mark.long
 def test_a_full_disk_refuses_new_jobs_and_harms_no_running_one(
     tmp_path_factory: pytest.TempPathFactory, undisturbed: str
 ) -> None:

@@ -65,6 +65,7 @@ def test_run_directory_agent_and_rank_are_lost_in_any_order(cluster: Suite, tmp_
             print(f"seed {seed}: {', '.join(order)}; {len(run.incidents())} incidents, {census.looks} looks")
 
 
+@pytest.mark.long
 def test_ranks_without_any_record_are_ended_before_others_start(
     cluster: Suite, tmp_path: Path, undisturbed: str
 ) -> None:

@@ -49,6 +49,7 @@ def test_each_command_names_what_the_daemons_keep_from_their_start(cluster: Suit
     assert kept in cluster.command("doctor", code=None)
 
 
+@pytest.mark.long
 def test_an_edit_of_a_named_file_is_followed_by_its_restart_command(cluster: Suite) -> None:
     named = cluster.home / "named.toml"
     named.write_text("")
@@ -58,6 +59,7 @@ def test_an_edit_of_a_named_file_is_followed_by_its_restart_command(cluster: Sui
     assert "to apply agent.health_timeout, run: seamark restart agent\n" in said
 
 
+@pytest.mark.long
 def test_a_start_does_not_use_the_settings_that_it_replaces(cluster: Suite) -> None:
     cluster.command("up", "--save", "--agents", "2")
     cluster.command("down")

@@ -24,7 +24,7 @@ pytestmark = pytest.mark.suite
 
 TWO_BY_TWO = ("--nnodes", "2", "--nproc-per-node", "2")
 ROUNDS = size(1, 20)
-COORDINATOR_KILLS = size(5, 100)
+COORDINATOR_KILLS = 100
 
 
 @pytest.fixture(scope="module")
@@ -192,7 +192,7 @@ def _out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, cluster: Suite) -> Non
     cluster.env["OUT"] = str(tmp_path)
 
 
-@pytest.mark.proof
+@pytest.mark.long
 def test_the_coordinator_is_killed_at_random_moments(cluster: Suite, tmp_path: Path) -> None:
     """Every job that was submitted runs, and none runs twice."""
     chance = random.Random(COORDINATOR_KILLS)
@@ -218,8 +218,8 @@ def test_the_coordinator_is_killed_at_random_moments(cluster: Suite, tmp_path: P
     assert [(tmp_path / f"ran-{run.name}").read_text() for run in runs] == ["x"] * COORDINATOR_KILLS
 
 
-@pytest.mark.proof
-@pytest.mark.parametrize("killed", size([0], [0, 1]))
+@pytest.mark.long
+@pytest.mark.parametrize("killed", [0, 1])
 def test_agents_killed_while_their_keepers_import_torch(cluster: Suite, tmp_path: Path, killed: int) -> None:
     """One keeper goes with its agent; the job starts all the same, and once."""
     name = f"early-{secrets.token_hex(2)}"
@@ -290,6 +290,7 @@ def test_a_job_with_names_and_variables_that_are_no_utf8(cluster: Suite, tmp_pat
     assert "reason may have 200 characters" in cluster.command("drain", "--reason", 300 * "x", "agent-0", code=None)
 
 
+@pytest.mark.long
 def test_up_waits_for_all_agents_and_names_those_that_do_not_come(tmp_path: Path) -> None:
     with suite(tmp_path / "s", agents=4) as made:
         assert len(made.status()["coordinator"]["nodes"]) == 4

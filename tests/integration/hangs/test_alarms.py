@@ -272,6 +272,7 @@ def test_hangs_are_found_within_90_seconds_and_explained(tmp_path: Path) -> None
     assert max(delays) < 90
 
 
+@pytest.mark.long
 def test_a_rank_that_can_not_be_interrupted_is_replaced_only_if_none_of_its_threads_works(tmp_path: Path) -> None:
     path = tmp_path / "script.py"
     path.write_text(INTERRUPTED)

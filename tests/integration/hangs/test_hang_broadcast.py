@@ -8,7 +8,7 @@ import pytest
 from support.standalone import TORCH
 from support.suite import suite
 
-pytestmark = pytest.mark.suite
+pytestmark = [pytest.mark.long, pytest.mark.suite]
 
 SCRIPT = """
 import time, torch, torch.distributed as dist, seamark

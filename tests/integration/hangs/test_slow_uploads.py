@@ -40,7 +40,7 @@ AFTER_A_REPORT = ("--env", "SEAMARK_WAIT_TIMEOUT=4", "--shutdown-timeout", "2")
 
 
 @pytest.mark.parametrize("way", ["tracked", pytest.param("wrapped", marks=pytest.mark.long)])
-@pytest.mark.parametrize(("seconds", "code"), [(12, 0), (9999, 1)])
+@pytest.mark.parametrize(("seconds", "code"), [(12, 0), pytest.param(9999, 1, marks=pytest.mark.long)])
 def test_a_slow_upload_succeeds_and_an_endless_one_fails(tmp_path: Path, way: str, seconds: int, code: int) -> None:
     script = tmp_path / "script.py"
     script.write_text(SCRIPT)

@@ -152,6 +152,7 @@ def test_native_code_that_keeps_the_gil_is_no_hang(tmp_path, undisturbed):
         assert weights_in(run.logs()) == undisturbed
 
 
+@pytest.mark.long
 def test_a_stopped_rank_is_waited_for(tmp_path, undisturbed):
     with job(tmp_path, "stops", deadlock=2) as run:
         wait_for("the warning", lambda: "rank 1 is stopped by a signal. Seamark waits until" in run.text())

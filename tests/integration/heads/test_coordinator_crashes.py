@@ -96,7 +96,7 @@ def stored(home: Path, database: str) -> Iterator[DatabaseReader]:
 
 
 @pytest.mark.proof
-@pytest.mark.parametrize("store", ["sqlite", "postgresql"])
+@pytest.mark.parametrize("store", ["sqlite", pytest.param("postgresql", marks=pytest.mark.long)])
 def test_every_acknowledged_completion_outlives_the_coordinator(
     tmp_path: Path, store: str, request: pytest.FixtureRequest
 ) -> None:

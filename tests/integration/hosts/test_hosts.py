@@ -10,10 +10,9 @@ import pytest
 
 from support.checkout import ROOT
 from support.loopback_hosts import two_hosts
-from support.proofs import size
 from support.standalone import TORCH, wait_for
 
-pytestmark = pytest.mark.suite
+pytestmark = [pytest.mark.long, pytest.mark.suite]
 
 SCRIPTS = ROOT / "scripts"
 EVERYBODY = ("client.key", "daemon.key", "first.key", "operator.key")
@@ -26,8 +25,7 @@ pathlib.Path(os.environ["OUT"], os.environ["RANK"]).write_text(f"{int(total)} {o
 """
 
 
-@pytest.mark.proof
-@pytest.mark.parametrize("keyed", size([True], [True, False]), ids="keyed={}".format)
+@pytest.mark.parametrize("keyed", [True, False], ids="keyed={}".format)
 def test_two_hosts_up_a_job_across_both_and_down(tmp_path_factory: pytest.TempPathFactory, keyed: bool) -> None:
     home = tmp_path_factory.mktemp("h")
     (home / "script.py").write_text(SCRIPT)

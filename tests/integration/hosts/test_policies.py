@@ -132,6 +132,7 @@ def test_min_healthy_by_ranks_goes_on_with_a_rank_of_each_node(start: Callable[.
     assert "2 of 4 ranks completed, 2 were lost and had no replacement" in job.finish()
 
 
+@pytest.mark.long
 def test_min_healthy_succeeds_with_the_minimum_while_others_fail(start: Callable[..., Job]) -> None:
     job = start("plain", "--nnodes", "1:2", "--nproc-per-node", "2", "--restart-policy", "min-healthy")
     before = job.wait_world(4, 4)

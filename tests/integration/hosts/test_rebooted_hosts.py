@@ -76,6 +76,7 @@ class Job:
         (self.home / "finish").touch()
 
 
+@pytest.mark.long
 def test_each_host_comes_back_by_itself(cluster: BootingHosts) -> None:
     for rebooted in (*((name,) for name in NAMES), NAMES):
         cluster.reboot(*rebooted)

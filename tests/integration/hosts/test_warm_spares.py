@@ -133,6 +133,7 @@ def test_a_node_gets_the_imports_of_an_auto_resumed_job(two: Suite, tmp_path: Pa
         assert "PYTHONPATH" not in job.run.text()
 
 
+@pytest.mark.long
 def test_a_free_node_gets_warm_by_itself_and_the_job_does_not_miss_a_killed_keeper(two: Suite, job: Job) -> None:
     first = job.start(0)
     (warm,) = wait_for("a warm keeper", lambda: job.keepers() - {first["keeper"]})

@@ -431,6 +431,7 @@ def test_a_taken_port_is_named(tmp_path: Path) -> None:
         assert "choose another MASTER_PORT" in second.stderr
 
 
+@pytest.mark.long
 def test_restarts_of_both_kinds_number_iterations_as_the_diagrams_do_whatever_the_clocks_say(tmp_path: Path) -> None:
     with launched(tmp_path, TRAIN + BOTH_KINDS, ranks=2, ahead=(1,)) as job:
         assert job.finish() == [0, 0], job.text()
@@ -485,6 +486,7 @@ def test_a_job_goes_on_through_the_loss_of_every_part_and_ends_as_asked(tmp_path
         assert job.said(0)[-1]["restarts"] == job.said(1)[-1]["restarts"] == 4
 
 
+@pytest.mark.long
 def test_the_others_go_on_without_a_rank_that_is_not_started_again_and_rank_0_leaves_them_what_they_need(
     tmp_path: Path,
 ) -> None:

@@ -116,8 +116,12 @@ train()
     [
         ("resumes", r"succeeded: .* 10 restarts in process"),
         ("begins again", r"5 failures without progress.*ValueError: always the same"),
-        ("saves again", r"4 failures without progress.*ValueError: at "),
-        ("crashes", r"failures without progress.*killed by SIGSEGV, at \S*script.py:24 in train"),
+        pytest.param("saves again", r"4 failures without progress.*ValueError: at ", marks=pytest.mark.long),
+        pytest.param(
+            "crashes",
+            r"failures without progress.*killed by SIGSEGV, at \S*script.py:24 in train",
+            marks=pytest.mark.long,
+        ),
     ],
 )
 def test_a_script_without_ping_ends_unless_it_resumes_from_new_saves(way: str, ending: str, tmp_path: Path) -> None:

@@ -6,10 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from support import proofs
 from support.standalone import TORCH, standalone
 
-pytestmark = [pytest.mark.inprocess, pytest.mark.proof]
+pytestmark = [pytest.mark.long, pytest.mark.inprocess]
 
 SCRIPT = """
 import os, time
@@ -61,7 +60,7 @@ seamark.Wrapper()(wrapped)()
 """
 
 
-@pytest.mark.parametrize("preload", proofs.size([TORCH], [TORCH, ("--preload", "none")]))
+@pytest.mark.parametrize("preload", [TORCH, ("--preload", "none")])
 def test_each_group_finds_its_ranks_and_is_freed(tmp_path: Path, preload: tuple[str, str]) -> None:
     script = tmp_path / "train.py"
     script.write_text(SCRIPT)

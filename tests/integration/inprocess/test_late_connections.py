@@ -20,6 +20,7 @@ def test_a_late_connection_carries_a_state_and_can_be_cut(tmp_path):
     assert said == {"rank 0 got []", "rank 1 got [2]", "rank 2 got [1]", "rank 1 was freed", "rank 2 was freed"}, done
 
 
-@pytest.mark.parametrize("start", ["fork", pytest.param("exec", marks=pytest.mark.long)])
+@pytest.mark.long
+@pytest.mark.parametrize("start", ["fork", "exec"])
 def test_a_group_with_late_connections_can_be_destroyed_while_a_child_lives(start):
     assert torchrun(PROGRAMS / "groups_with_children.py", start).count("has ended") == 2

@@ -8,14 +8,13 @@ from typing import Any
 
 import pytest
 
-from support.proofs import size
 from support.standalone import EVERY, PACE, STEPS, TORCH, Standalone, standalone, wait_for
 
 pytestmark = pytest.mark.integration
 
 FOUR = ("--nproc-per-node", "4")
-KILLS = size(5, 100)
-RESTARTS = max(20, KILLS // 2)
+KILLS = 100
+RESTARTS = 50
 """After exceptions, without a new process."""
 
 
@@ -127,7 +126,7 @@ def test_a_function_that_fails_at_once_on_all_ranks_again_and_again(tmp_path: Pa
     assert culprits == {"ValueError: asked to fail"}
 
 
-@pytest.mark.proof
+@pytest.mark.long
 def test_many_kills_and_many_restarts(tmp_path: Path) -> None:
     """One fault is one event, one incident with the right culprit, one restart, one iteration, and leaves nothing.
 

@@ -115,6 +115,7 @@ except BaseException as error:
 """
 
 
+@pytest.mark.long
 def test_a_retry_controller_ends_the_job_after_exactly_so_many_entries(tmp_path: Path) -> None:
     with standalone(tmp_path, *FOUR, script=script(tmp_path, RETRIES)) as run:
         assert run.finish() == 3, run.text() + run.logs()
@@ -144,6 +145,7 @@ train()
 """
 
 
+@pytest.mark.long
 def test_a_rank_that_is_not_fit_leaves_and_is_replaced(tmp_path: Path) -> None:
     with standalone(tmp_path, *FOUR, script=script(tmp_path, UNFIT)) as run:
         assert run.finish() == 0, run.text() + run.logs()

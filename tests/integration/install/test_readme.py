@@ -92,6 +92,7 @@ def test_a_new_clone_runs_the_quickstart(tmp_path: Path, env: dict[str, str]) ->
     assert test.split()[0] in (ROOT / ".ci/run").read_text().splitlines()
 
 
+@pytest.mark.long
 def test_the_first_command_runs_a_script_for_torchrun_alone_and_on_a_host(tmp_path: Path, env: dict[str, str]) -> None:
     (tmp_path / "train.py").write_text(SCRIPT)
     _, run = INSTALL

@@ -525,6 +525,7 @@ WITH_TORCH = {
 }
 
 
+@pytest.mark.long
 def test_scripts_with_torch_print_the_same_after_a_restart_and_no_spare_starts_cuda(directory: Path) -> None:
     async def scenario() -> None:
         async with keeper_with_site(directory, "numpy.random", "torch", "torch._dynamo") as session:

@@ -166,7 +166,12 @@ def test_a_new_host_gets_the_first_code_from_the_others(script: Path, tmp_path: 
 
 
 @pytest.mark.parametrize(
-    ("options", "arguments", "steps"), [((), (), 3), ((), ("resumes",), 4), (("--max-restarts", "1"), (), 4)]
+    ("options", "arguments", "steps"),
+    [
+        ((), (), 3),
+        pytest.param((), ("resumes",), 4, marks=pytest.mark.long),
+        pytest.param(("--max-restarts", "1"), (), 4, marks=pytest.mark.long),
+    ],
 )
 def test_a_plain_training_is_restarted_if_it_resumes_or_the_user_asks_for_it(
     options: tuple[str, ...], arguments: tuple[str, ...], steps: int, script: Path, tmp_path: Path

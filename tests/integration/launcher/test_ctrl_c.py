@@ -273,6 +273,7 @@ def test_ctrl_c_stays_at_the_prompt_and_quitting_ends_the_job(tmp_path: Path, ty
     assert "the debugger was quit" in run.text
 
 
+@pytest.mark.long
 def test_quitting_the_debugger_in_a_wrapped_function_ends_the_job(tmp_path: Path) -> None:
     with terminal(tmp_path, *TORCH, written(tmp_path, WRAPPED.format(body="breakpoint(); time.sleep(0)"))) as run:
         run.see("(Pdb) ")

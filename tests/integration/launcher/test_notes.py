@@ -161,6 +161,7 @@ def stopped(home: Path, directory: str, *options: str) -> tuple[str, str]:
         return run.text(), run.logs()
 
 
+@pytest.mark.long
 def test_the_last_line_names_the_step_that_has_all_its_parts_also_that_of_an_earlier_run(tmp_path: Path) -> None:
     for _ in range(2):
         # With snapshots, the last save would bring the newest step past the files that are in the way.
@@ -171,6 +172,7 @@ def test_the_last_line_names_the_step_that_has_all_its_parts_also_that_of_an_ear
         assert (tmp_path / "ckpt/shard-0/step_00000004.pt").exists()
 
 
+@pytest.mark.long
 def test_a_state_in_memory_is_not_called_saved(tmp_path: Path) -> None:
     terminal, logs = stopped(tmp_path, "")
     assert any(text in terminal.splitlines()[-1] for text in ("no step has been", "knows of no saved step"))

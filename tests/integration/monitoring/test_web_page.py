@@ -160,6 +160,7 @@ def test_the_pages_show_a_fault_a_move_and_a_slow_rank_at_any_width(
                 assert "hf_abc" not in chromium.text()
 
 
+@pytest.mark.long
 def test_each_of_one_and_of_200_jobs_says_what_a_fault_would_cost(tmp_path: Path, chromium: Browser) -> None:
     made = Suite(tmp_path / "s")
     port = free_ports(4)[3]  # the suite has chosen the first three

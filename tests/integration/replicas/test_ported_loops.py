@@ -194,6 +194,7 @@ def test_a_script_for_the_wrapper_of_nvrx_outlives_a_kill(tmp_path: Path) -> Non
     assert len((tmp_path / "finalized-1").read_text().splitlines()) == 1
 
 
+@pytest.mark.long
 def test_a_store_made_before_the_wrapper_of_nvrx_outlives_rank_0(tmp_path: Path) -> None:
     script = tmp_path / "store_first.py"
     script.write_text(STORE_FIRST)
@@ -202,6 +203,7 @@ def test_a_store_made_before_the_wrapper_of_nvrx_outlives_rank_0(tmp_path: Path)
         assert run.logs().count("ended in iteration 1") == 2
 
 
+@pytest.mark.long
 def test_a_store_made_in_each_iteration_has_no_addresses_of_the_last_one(tmp_path: Path) -> None:
     script = tmp_path / "store_inside.py"
     script.write_text(STORE_INSIDE)

@@ -19,7 +19,6 @@ from support.pods import Pod, make_keys, manifest
 from support.standalone import TORCH, wait_for
 
 pytestmark = [
-    pytest.mark.long,
     pytest.mark.suite,
     pytest.mark.skipif(os.geteuid() != 0, reason="needs root, to make containers"),
 ]
@@ -154,6 +153,7 @@ def test_the_pods_train_save_and_come_back(cluster: Cluster) -> None:
     assert run.wait() == 0, run.said()
 
 
+@pytest.mark.long
 def test_replica_groups_in_pods_find_each_other(cluster: Cluster) -> None:
     script = str(ROOT / "examples/train_replicas.py")
 
@@ -167,6 +167,7 @@ def test_replica_groups_in_pods_find_each_other(cluster: Cluster) -> None:
         assert len(set(threads.map(train, "ab"))) == 1
 
 
+@pytest.mark.long
 def test_the_nodes_find_the_head_at_its_next_address(cluster: Cluster) -> None:
     head = cluster.pods["seamark-head-0"].container
     assert head.zombies() == []

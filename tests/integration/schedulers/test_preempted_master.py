@@ -135,6 +135,7 @@ def test_a_new_master_goes_on_from_memory_without_waiting_for_storage(slow_survi
     assert SAVES_FIRST not in other.text
 
 
+@pytest.mark.long
 def test_a_new_master_that_is_told_to_start_again_does_not_go_on_from_memory(trainer):
     master, other = trainer(0), trainer(1)
     master.train(15)
@@ -144,6 +145,7 @@ def test_a_new_master_that_is_told_to_start_again_does_not_go_on_from_memory(tra
     assert other.job.poll() is None
 
 
+@pytest.mark.long
 def test_memory_is_not_used_after_another_job_has_gone_on_with_the_run(trainer):
     master, other = trainer(0), trainer(1)
     master.train(15)
@@ -238,6 +240,7 @@ def test_each_new_master_knows_all_restarts_of_the_run(trainer):
         assert (lines[1][1], lines[3][1]) == ("master was preempted", "master was lost")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("env", "waits"),
     [
@@ -278,6 +281,7 @@ def test_a_user_still_ends_all_commands(pod, how):
     assert WAITS not in other.text
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("presses", [1, 2])
 def test_ctrl_c_takes_only_one_host_out_of_an_elastic_job(tmp_path, presses):
     """Ranks that don't end at SIGTERM need the second press."""
@@ -295,6 +299,7 @@ def test_ctrl_c_takes_only_one_host_out_of_an_elastic_job(tmp_path, presses):
         assert finish(master) == [0]
 
 
+@pytest.mark.long
 def test_a_master_that_was_elected_is_replaced_too(pod):
     c10d = ["--rdzv-backend=c10d", "--rdzv-endpoint=localhost"]
     master = pod(0, *c10d, "--verbose")
@@ -309,6 +314,7 @@ def test_a_master_that_was_elected_is_replaced_too(pod):
     assert all(", 1 restart" in each.text.splitlines()[-1] for each in (master, other))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 def test_a_signal_to_the_other_host_during_the_masters_stop_is_not_forgotten(tmp_path, number):
     script = tmp_path / "slow.py"

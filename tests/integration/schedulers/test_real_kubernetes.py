@@ -300,6 +300,7 @@ def test_the_example_job_loses_a_node_and_then_the_head(cluster: Cluster, suite:
     assert steps_of(job) == sorted(set(steps_of(job))), "no step is repeated"
 
 
+@pytest.mark.long
 def test_an_unchanged_script_loses_the_head_with_a_node_and_then_its_own_pod(
     cluster: Cluster, suite: dict[str, Pod], data: Path
 ) -> None:

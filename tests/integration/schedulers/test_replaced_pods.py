@@ -131,7 +131,8 @@ def stalled_states(proxy):
         is_over.set()
 
 
-@pytest.mark.parametrize("hosts", [2, pytest.param(3, marks=pytest.mark.long)])
+@pytest.mark.long
+@pytest.mark.parametrize("hosts", [2, 3])
 def test_a_pod_with_a_notice_hands_its_state_over_and_nobody_waits_for_storage(scheduler, hosts):
     """The replacement starts at once, as in Kubernetes, and the old pod has more time than the test."""
     scheduler.every = "3600"
@@ -185,7 +186,8 @@ def test_a_lost_pod_is_replaced_from_memory_while_the_other_one_still_saves(sche
     assert scheduler.finish() == result_in(torchrun(SCRIPT))
 
 
-@pytest.mark.parametrize("lost", [1, pytest.param(0, marks=pytest.mark.long)])
+@pytest.mark.long
+@pytest.mark.parametrize("lost", [1, 0])
 def test_a_pod_that_waits_for_a_lost_one_saves_before_it_is_lost_too(scheduler, lost):
     scheduler.env["PET_NNODES"] = "2"
     scheduler.start(0, 1).train(20)
@@ -213,6 +215,7 @@ def test_a_job_that_has_saved_in_a_wait_goes_on_with_the_same_pod_or_a_new_one(s
     assert scheduler.finish() == result_in(torchrun(SCRIPT))
 
 
+@pytest.mark.long
 def test_pods_that_the_scheduler_has_given_up_publish_nothing_after_their_successors_start(scheduler):
     scheduler.every, scheduler.env["PET_NNODES"] = "1", "2"
     scheduler.start(0, 1).wait(lambda: saved_steps(BUCKET))

@@ -120,6 +120,7 @@ def test_under_srun_ranks_find_each_other_and_outlive_an_exception_and_a_kill(sl
         assert [one["world"] for one in step.said(slot)] == [4, 4, 4]
 
 
+@pytest.mark.long
 def test_a_cancelled_job_saves_and_leaves_nothing(slurm: Cluster, tmp_path: Path) -> None:
     step = Step(slurm, tmp_path)
     step.wait_entered(0)
@@ -480,6 +481,7 @@ def test_suites_of_an_array_share_a_node_and_begin_anew_alone(slurm: Cluster, tm
     assert array.text(1).count("logs in") == 1
 
 
+@pytest.mark.long
 def test_a_suite_outlives_a_node(slurm: Cluster, tmp_path: Path) -> None:
     job = suite(slurm, tmp_path, flags=("--nnodes", "1:2"))
     wait_entered(job, 1)

@@ -146,9 +146,9 @@ def test_ranks_without_a_secret_get_their_copies_and_so_does_a_stranger(stranger
     "variables",
     [
         {},
-        {"GLOO_SOCKET_IFNAME": "lo,lo"},
-        {"TORCH_GLOO_LAZY_INIT": "1"},
-        {"TORCH_DISTRIBUTED_DEBUG": "DETAIL"},
+        pytest.param({"GLOO_SOCKET_IFNAME": "lo,lo"}, marks=pytest.mark.long),
+        pytest.param({"TORCH_GLOO_LAZY_INIT": "1"}, marks=pytest.mark.long),
+        pytest.param({"TORCH_DISTRIBUTED_DEBUG": "DETAIL"}, marks=pytest.mark.long),
     ],
     ids=lambda variables: "".join(variables),
 )

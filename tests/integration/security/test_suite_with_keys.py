@@ -290,6 +290,7 @@ def test_files_of_keys_stay_private(cluster: Suite) -> None:
     assert all(path.stat().st_uid == os.geteuid() for path in cluster.keys.iterdir())
 
 
+@pytest.mark.long
 def test_a_node_whose_key_is_revoked_is_lost_and_the_job_goes_on_without_it(tmp_path: Path) -> None:
     made = Suite(tmp_path / "s", keys=True)
     made.env["SEAMARK_LIGHTHOUSE_AGENT_GRACE"] = "1"

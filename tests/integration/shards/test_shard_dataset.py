@@ -67,6 +67,7 @@ def test_a_worker_of_the_dataloader_is_killed(tmp_path: Path) -> None:
         assert "DataLoader worker" in run.logs()
 
 
+@pytest.mark.long
 def test_passes_that_are_broken_off_with_workers_that_stay(tmp_path: Path) -> None:
     with run_of(tmp_path, "--break-every", "5", "--epochs", "2") as run:
         assert run.finish() == 0, run.text() + run.logs()
@@ -85,6 +86,7 @@ def test_an_exception_restarts_all_in_process_and_is_known_by_type_and_batch(tmp
         assert (decision["kind"], decision["action"]) == ("poison_input", "Retry")
 
 
+@pytest.mark.long
 def test_who_is_told_that_its_host_goes_away_ends_and_does_not_restart_in_process(tmp_path: Path) -> None:
     with run_of(tmp_path, "--wrapped", "--leave-at", "6", options=()) as run:
         assert run.finish() == 0, run.text() + run.logs()

@@ -179,6 +179,7 @@ def test_kills_poison_oom_a_drained_node_and_a_coordinator_change_nothing_in_the
         run.close()
 
 
+@pytest.mark.long
 def test_a_coordinator_whose_host_goes_away_leaves_the_rest_for_its_next_start(
     two: Suite, inputs: Path, undisturbed: dict[str, Any], tmp_path: Path
 ) -> None:

@@ -43,7 +43,7 @@ def output_of(home: Path, version: str, command: str, name: str = "job") -> str:
 
 
 @needs_same_dropout
-@pytest.mark.parametrize("kind", ["ddp", pytest.param("fsdp", marks=needs_fsdp2_on_cpus)])
+@pytest.mark.parametrize("kind", ["ddp", pytest.param("fsdp", marks=[needs_fsdp2_on_cpus, pytest.mark.long])])
 def test_a_live_state_of_0_2_0_resumes(tmp_path: Path, kind: str) -> None:
     output = output_of(tmp_path, "0.2.0", f"--nproc-per-node 2 train.py {kind} live-{kind} 20")
     assert "from step 10: sum 0.2733" in output
@@ -60,7 +60,7 @@ def test_an_inference_of_0_2_0_keeps_its_results(tmp_path: Path) -> None:
     ("command", "result"),
     [
         ("train.py ddp", "9 steps here, sum 0.2978"),
-        pytest.param("train.py fsdp", "9 steps here, sum 0.2978", marks=needs_fsdp2_on_cpus),
+        pytest.param("train.py fsdp", "9 steps here, sum 0.2978", marks=[needs_fsdp2_on_cpus, pytest.mark.long]),
         ("--auto-resume train.py own", "10 steps here, sum 4.6224"),
         ("--auto-resume train.py trainer", "9 steps here, sum 1.7167"),
         ("--auto-resume train.py lightning", "9 steps here, sum 4.3844"),

@@ -16,11 +16,10 @@ pytestmark = [pytest.mark.integration, pytest.mark.proof]
 
 
 def stored_trainings() -> Iterator[object]:
-    """All kinds of the last release. Of each earlier one, the short form has a part."""
-    *earlier, last = sorted(RELEASED.glob("*/stored"))
-    for stored in (*earlier, last):
+    """The short form has some kinds of each release."""
+    for stored in sorted(RELEASED.glob("*/stored")):
         kinds = sorted(path.stem for path in stored.glob("*.json"))
-        for kind in kinds if stored == last else cases(kinds):
+        for kind in cases(kinds):
             marks = [needs_fsdp2_on_cpus] if "fsdp" in kind else []
             yield pytest.param(stored.parent.name, kind, marks=marks)
 
