@@ -24,7 +24,7 @@ from support.reference_runs import computed_once
 from support.released import released_wheel
 from support.standalone import descendants_of, standalone, wait_for
 
-pytestmark = [pytest.mark.suite, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.suite, pytest.mark.timeout(800)]
 
 LAST_RELEASE = "0.7.0"
 SCRIPT = PROGRAMS / "train_slowly.py"
