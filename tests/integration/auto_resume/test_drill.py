@@ -87,21 +87,15 @@ def test_two_loops_get_one_drill_which_leaves_the_failure_rate_alone(tmp_path: P
     assert json.loads((tmp_path / "failures.json").read_text()) == [0, 0]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("variant", "options", "text"),
     [
-        pytest.param("short", ["--auto-resume"], "the job has ended without its drill", marks=pytest.mark.long),
-        pytest.param("two loops", [], "the job has ended without its drill", marks=pytest.mark.long),
-        pytest.param(
-            "internal error",
-            ["--auto-resume"],
-            "there is no drill, because the run is not protected",
-            marks=pytest.mark.long,
-        ),
+        ("short", ["--auto-resume"], "the job has ended without its drill"),
+        ("two loops", [], "the job has ended without its drill"),
+        ("internal error", ["--auto-resume"], "there is no drill, because the run is not protected"),
         ("stream", ["--auto-resume"], "there is no drill, because snapshots lack the file steps.gz"),
-        pytest.param(
-            "wrapper", [], "there is no drill, because the script uses seamark.Wrapper", marks=pytest.mark.long
-        ),
+        ("wrapper", [], "there is no drill, because the script uses seamark.Wrapper"),
     ],
 )
 def test_the_terminal_says_once_that_there_is_no_drill(

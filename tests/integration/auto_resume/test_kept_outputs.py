@@ -408,6 +408,7 @@ def test_a_large_file_of_two_trainers_has_each_step_once(trial, tmp_path, script
     assert lines_of(out / "a.gz") == [1, 2, 3, 1, 2, 3, 4], read(out)
 
 
+@pytest.mark.long
 @pytest.mark.timeout(600)
 def test_a_save_that_is_newer_than_the_state_does_not_cost_a_trainer_its_stream(trial, tmp_path, script):
     script.write_text(TRAINER + WITH_STREAM)

@@ -306,6 +306,7 @@ finish(model)
 """
 
 
+@pytest.mark.long
 def test_a_trainer_is_replayed_although_it_could_find_its_own_checkpoint(trial, out, script):
     script.write_text(LIGHTNING)
     assert [trial(out, script, kill_at=at) for at in (AFTER_STEP_15, 0, 0)] == [KILLED, FELL, 0], read(out)

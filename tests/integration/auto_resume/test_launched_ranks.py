@@ -113,6 +113,7 @@ def test_two_hosts_run_the_command_once_each_and_share_it_with_no_other_job(tmp_
     assert len(check_same_training(out, plain, ranks=4)) == 3
 
 
+@pytest.mark.long
 def test_trainings_in_turn_get_their_own_states_and_the_child_of_a_rank_gets_none(tmp_path: Path) -> None:
     in_shell(tmp_path, f"{ALONE} first && {ALONE} second child")
     assert steps_of(tmp_path, "first") == list(range(10))
@@ -132,6 +133,7 @@ def test_the_second_of_two_spawned_trainings_goes_on_from_its_own_state(tmp_path
     assert len((tmp_path / "out/rank_0.jsonl").read_text().splitlines()) <= 3 * 18 + 1
 
 
+@pytest.mark.long
 def test_trainings_side_by_side_are_named_and_run_as_without_the_flag(tmp_path: Path) -> None:
     terminal = in_shell(tmp_path, f"{ALONE} one meet & {ALONE} another meet; wait")
     assert "because the command has several training runs at the same time" in terminal

@@ -5,7 +5,6 @@ import subprocess
 
 import pytest
 
-from support.proofs import cases
 from support.standalone import SEAMARK
 from support.trials import KILLED, read, write
 
@@ -29,8 +28,8 @@ def test_the_lines_of_a_shell_are_there_once_and_the_users_stay(trial, tmp_path,
     assert not list(out.glob("log.txt.*"))
 
 
-@pytest.mark.proof
-@pytest.mark.parametrize("kills", cases([(3,), (6, 3), (18, 9)]), ids=str)
+@pytest.mark.long
+@pytest.mark.parametrize("kills", [(3,), (6, 3), (18, 9)], ids=str)
 @pytest.mark.parametrize(
     ("set_up", "step"),
     [
@@ -100,6 +99,7 @@ if __name__ == "__main__":
 """
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("method", ["spawn", "forkserver"])
 def test_the_lines_of_a_worker_are_there_once(trial, tmp_path, script, method):
     script.write_text(WITH_WORKER)

@@ -68,6 +68,7 @@ for epoch in range(3):
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", SCRIPTS)
 def test_the_newest_snapshot_gives_the_plain_result(trial, tmp_path: Path, script: Path, name: str) -> None:
     script.write_text(f"{DATA}{SCRIPTS[name]}finish(model, total)\n")

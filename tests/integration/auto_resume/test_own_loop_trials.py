@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from seamark._base.environment import RESTART_ALL_EXIT_CODE
-from support.proofs import size
+from support.proofs import cases, size
 from support.trials import ABORTED, KILLED, SCRIPT, SCRIPTS, leave_on_disk, notes, read
 
 SHAPES = [
@@ -26,7 +26,7 @@ def command_of(shape: str) -> list:
 
 
 @pytest.mark.proof
-@pytest.mark.parametrize("shape", ["at_top_level", *SHAPES])
+@pytest.mark.parametrize("shape", cases(["at_top_level", *SHAPES]))
 def test_kills_at_random_moments_leave_the_result_of_the_plain_script(trial, tmp_path: Path, shape: str) -> None:
     command, plain = command_of(shape), tmp_path / "plain"
     assert trial(plain, *command, resumes=False) == 0, read(plain)
@@ -326,14 +326,17 @@ def test_a_restore_names_an_object_that_has_not_taken_its_state(trial, tmp_path:
     assert "Not restored: optimizer" in read(tmp_path)
 
 
+@pytest.mark.proof
 @pytest.mark.parametrize(
     "function",
-    [
-        "_state.variables.variables.Variables.packed",
-        "_state.tracked_state.TrackedState.moment",
-        "_engine.pacing.Pacing.plan",
-        "_engine.resume_check.recorder.Recorder._digests",
-    ],
+    cases(
+        [
+            "_state.variables.variables.Variables.packed",
+            "_state.tracked_state.TrackedState.moment",
+            "_engine.pacing.Pacing.plan",
+            "_engine.resume_check.recorder.Recorder._digests",
+        ]
+    ),
 )
 def test_a_bug_in_a_hook_gives_one_warning_and_the_plain_result(trial, tmp_path, script, function) -> None:
     assert trial(plain := tmp_path / "plain", script, resumes=False) == 0

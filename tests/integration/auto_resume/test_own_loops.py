@@ -33,10 +33,11 @@ def test_kills_and_a_sigterm_change_no_step(tmp_path: Path, kind: str, ranks: in
     assert not list(tmp_path.rglob("_seamark-*"))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("kind", "reason"),
     [
-        pytest.param("uneven", "a loop has ended on some ranks while the others", marks=pytest.mark.long),
+        ("uneven", "a loop has ended on some ranks while the others"),
         ("probe", "not all ranks train in the loop at"),
     ],
 )

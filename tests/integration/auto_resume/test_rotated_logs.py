@@ -75,18 +75,21 @@ HANDLERS = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("set_up", HANDLERS.values(), ids=HANDLERS)
 def test_the_rotations_of_a_handler_are_taken_back(check, script, set_up):
     write(script, set_up, step=STEP)
     check(33, 24)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("options", ["backupCount=9", "backupCount=9, delay=True"])
 def test_a_log_that_is_rotated_after_each_epoch(check, script, options):
     write(script, handler(options), step=STEP, end="handler.doRollover()")
     check(25)
 
 
+@pytest.mark.long
 def test_a_log_whose_copies_count_upwards(check, script):
     step = f"print({LINE}, file=open('a.log', 'a'), flush=True); {MOMENT}"
     write(script, step=step, end="os.rename('a.log', f'a.log.{epoch}')")
@@ -98,6 +101,7 @@ def leave_earlier_logs(home):
         (home / name).write_text(name.ljust(99, ".") + "\n")
 
 
+@pytest.mark.long
 def test_the_copies_of_an_earlier_run_get_their_numbers_back(check, script):
     write(script, handler("maxBytes=450, backupCount=9"), step=STEP)
     check(27, before=leave_earlier_logs)
@@ -115,11 +119,13 @@ def test_the_run_is_replayed_if_the_open_part_is_gone(check, script):
     check(33, after_kills=remove_deleted_copies, falls="a.log, which rotation has deleted")
 
 
+@pytest.mark.long
 def test_the_run_is_replayed_if_the_open_part_is_compressed(check, script):
     write(script, handler("maxBytes=450, backupCount=9") + COMPRESSES, step=STEP)
     check(27, falls="a.log, which rotation has deleted or compressed")
 
 
+@pytest.mark.long
 def test_a_replay_begins_with_the_logs_of_an_earlier_run(check, script):
     # No snapshot holds the content of a pipe.
     set_up = handler("maxBytes=450, backupCount=9") + "pipe = os.pipe(); os.write(pipe[1], bytes(range(12)))"
@@ -127,6 +133,7 @@ def test_a_replay_begins_with_the_logs_of_an_earlier_run(check, script):
     check(27, before=leave_earlier_logs, falls="the resumed run differs")
 
 
+@pytest.mark.long
 def test_a_rotated_log_keeps_its_lines_if_a_resume_is_refused_for_an_edit(trial, check, script):
     def edit_and_undo(out):
         assert trial(out, script, ends_job=True) == 0

@@ -30,7 +30,8 @@ dist.destroy_process_group()
 """
 
 
-@pytest.mark.parametrize("second_rank_writes", [pytest.param("in the setup", marks=pytest.mark.long), "in each step"])
+@pytest.mark.long
+@pytest.mark.parametrize("second_rank_writes", ["in the setup", "in each step"])
 def test_a_table_of_two_ranks(tmp_path, second_rank_writes):
     (script := tmp_path / "train.py").write_text(SCRIPT)
     more = {"script": script, "arguments": (second_rank_writes,), "prefix": ("env", "--chdir", str(tmp_path))}

@@ -216,6 +216,7 @@ def epochs_line(home: Path, arguments: str) -> tuple[str, dict[str, str]]:
     return line, epochs_in(home / "plain")
 
 
+@pytest.mark.long
 def test_a_later_job_restores_what_the_shell_removes_and_not_what_the_user_has(tmp_path: Path) -> None:
     line, wanted = epochs_line(tmp_path, "SIGTERM")
     run_job(tmp_path, line, code=143)

@@ -125,9 +125,8 @@ def test_a_run_is_stopped_in_a_pause_and_waits_again_in_its_next_job(
     assert (tmp_path / "weights").read_text() == undisturbed
 
 
-@pytest.mark.parametrize(
-    ("error", "is_broken_at_first"), [(404, False), pytest.param(502, True, marks=pytest.mark.long)]
-)
+@pytest.mark.long
+@pytest.mark.parametrize(("error", "is_broken_at_first"), [(404, False), (502, True)])
 def test_no_job_waits_for_a_missing_sample_or_before_it_has_trained(
     tmp_path: Path, source: Source, error: int, is_broken_at_first: bool
 ) -> None:

@@ -58,6 +58,7 @@ def test_the_ranks_share_a_note_about_their_files(tmp_path, ranks):
         assert len(re.findall(r"lack runs/a/log\d\.dat, which training changes in place", text)) == 1, text
 
 
+@pytest.mark.long
 def test_an_exception_on_all_ranks_is_printed_once_and_the_advice_names_its_state(tmp_path):
     terminal = run(tmp_path, *TWO_RANKS, "src/train.py", "fails")
     assert len(re.findall(r"^\[rank\d\]: ValueError: bad label", terminal, re.MULTILINE)) == 1, terminal

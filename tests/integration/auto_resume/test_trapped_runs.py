@@ -74,7 +74,8 @@ def test_a_later_job_shows_the_cure_too(tmp_path: Path) -> None:
     follow_advice(tmp_path, terminal, env)
 
 
-@pytest.mark.parametrize("fault", ["bug", pytest.param("late bug", marks=pytest.mark.long)])
+@pytest.mark.long
+@pytest.mark.parametrize("fault", ["bug", "late bug"])
 def test_an_ordinary_bug_after_a_kill_is_not_blamed_on_the_restore(tmp_path: Path, fault: str) -> None:
     terminal, _ = failed_job(tmp_path, "custom", fault)
     assert "failures without progress" in terminal

@@ -26,6 +26,7 @@ CASES = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("case", CASES)
 def test_a_variable_is_restored_or_the_run_is_replayed(trial, tmp_path, script, case):
     set_up, step, is_replayed = CASES[case]

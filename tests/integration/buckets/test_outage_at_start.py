@@ -5,7 +5,6 @@ import socket
 import pytest
 
 from support.buckets import KEY, SECRET, configured, free_ports
-from support.proofs import size
 from support.spot_machines import SCRIPT, Machine, result_in, saved_steps
 from support.standalone import torchrun
 
@@ -35,8 +34,8 @@ def test_a_job_says_that_it_waits_and_resumes_when_the_bucket_is_back(s3, bucket
         assert machine.text.count("can be reached again") == 1
 
 
-@pytest.mark.proof
-@pytest.mark.parametrize("part", size(["/000000"], ["/record-", "/probe-", "/000000"]))
+@pytest.mark.long
+@pytest.mark.parametrize("part", ["/record-", "/probe-", "/000000"])
 def test_an_outage_while_a_job_resumes_ends_the_job_with_2_and_keeps_the_state(s3, bucket, monkeypatch, part):
     with Machine(bucket, ranks=1, every="never") as machine:
         machine.train(3)

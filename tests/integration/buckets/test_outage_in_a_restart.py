@@ -8,7 +8,7 @@ import pytest
 from support.spot_machines import SCRIPT, Machine, result_in, saved_steps
 from support.standalone import torchrun
 
-pytestmark = pytest.mark.timeout(600)
+pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
 
 def test_a_restart_waits_for_the_bucket(s3, bucket, monkeypatch):

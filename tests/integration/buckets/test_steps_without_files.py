@@ -45,6 +45,7 @@ def script(tmp_path, monkeypatch):
     return tmp_path / "train.py"
 
 
+@pytest.mark.long
 @pytest.mark.timeout(400)
 def test_a_replay_that_is_stopped_does_not_give_its_files_to_the_newest_state(tmp_path, script):
     def new_machine():

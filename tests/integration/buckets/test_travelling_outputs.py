@@ -125,10 +125,11 @@ def test_deleting_a_finished_run_does_not_hide_the_run_after_it(bucket):
     assert not Bucket(first).listing("outputs/host-0/data").objects
 
 
+@pytest.mark.long
 @pytest.mark.timeout(400)
 @pytest.mark.parametrize(
     ("part", "what"),
-    [("/outputs/", "its last upload"), pytest.param("/final-1/", "its final checkpoint", marks=pytest.mark.long)],
+    [("/outputs/", "its last upload"), ("/final-1/", "its final checkpoint")],
 )
 def test_an_outage_after_the_script_has_ended_gives_exit_code_2(s3, bucket, monkeypatch, part, what):
     monkeypatch.setenv("STEPS", "20")

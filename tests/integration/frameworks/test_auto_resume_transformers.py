@@ -7,7 +7,6 @@ from pathlib import Path
 
 import pytest
 
-from support.proofs import size
 from support.standalone import standalone
 from support.unchanged_scripts import (
     PRELOAD,
@@ -61,8 +60,8 @@ def test_a_script_without_a_seed_draws_the_same_numbers_after_a_fault(tmp_path: 
     assert first == second
 
 
-@pytest.mark.proof
-@pytest.mark.parametrize("kind", size([""], ["", WITH_PEFT]))
+@pytest.mark.long
+@pytest.mark.parametrize("kind", ["", WITH_PEFT])
 def test_verify_finds_equal_bits(tmp_path: Path, kind: str) -> None:
     code, output = verify(
         tmp_path, "--nproc-per-node", "2", "--auto-resume", *PRELOAD, WITH_TRANSFORMERS, *kind.split()

@@ -22,7 +22,7 @@ import seamark
 from seamark._worker.stops import preemption
 from seamark.integrations.lightning import fit
 from support.one_rank import Unsaved
-from support.proofs import size
+from support.proofs import cases, size
 from support.wrapped_trainers import next_job, without_snapshots
 from support.wrapped_trainers import survive_sigterm as survive_sigterm
 
@@ -123,13 +123,15 @@ def quiet() -> None:
 )
 @pytest.mark.parametrize(
     ("monitor", "interval", "options"),
-    [
-        ("val", "epoch", {}),
-        ("train_epoch", "epoch", {"accumulate_grad_batches": 3}),
-        ("mean_epoch", "epoch", {"check_val_every_n_epoch": 2, "max_steps": 16}),
-        ("val", "epoch", {"val_check_interval": 3}),
-        ("val", "step", {"val_check_interval": 2, "min_epochs": 3}),
-    ],
+    cases(
+        [
+            ("val", "epoch", {}),
+            ("train_epoch", "epoch", {"accumulate_grad_batches": 3}),
+            ("mean_epoch", "epoch", {"check_val_every_n_epoch": 2, "max_steps": 16}),
+            ("val", "epoch", {"val_check_interval": 3}),
+            ("val", "step", {"val_check_interval": 2, "min_epochs": 3}),
+        ]
+    ),
     ids=str,
 )
 def test_faults_change_no_decision(

@@ -10,10 +10,10 @@ import pytest
 from support.failure_suite import ADAPTERS, SCRIPTS, results, run_job, spans
 from support.unchanged_scripts import train_plainly
 
-pytestmark = pytest.mark.timeout(900)
+pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
 
-@pytest.mark.parametrize("framework", ["transformers", pytest.param("lightning", marks=pytest.mark.long)])
+@pytest.mark.parametrize("framework", ["transformers", "lightning"])
 def test_it_resumes_after_a_kill_with_the_result_of_torchrun(tmp_path: Path, framework: str, monkeypatch) -> None:
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
     known = ADAPTERS[framework]

@@ -59,6 +59,7 @@ def test_a_sharded_model_outlives_even_the_loss_of_all_ranks(tmp_path: Path) -> 
     assert repeated <= {loss - 1, loss}, "a step was repeated that had a snapshot"
 
 
+@pytest.mark.long
 def test_a_job_that_is_told_to_end_saves_its_last_step(tmp_path: Path) -> None:
     arguments = (str(tmp_path / "out"), "--steps", "100000000")
     with standalone(tmp_path, "--nproc-per-node", "2", script=PROGRAMS / "train_live.py", arguments=arguments) as run:

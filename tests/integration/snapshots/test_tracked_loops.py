@@ -72,6 +72,7 @@ def test_hangs_are_found_and_explained_without_the_wrapper(tmp_path: Path) -> No
         assert "seamark: rank 1: ended, because the job hangs; all threads" in run.logs()
 
 
+@pytest.mark.long
 def test_the_source_of_the_state_is_shown_after_a_restart_in_process(tmp_path: Path) -> None:
     with job(tmp_path, ["raise"], wrapped=True) as run:
         why = shown(run, "why", "job")

@@ -50,7 +50,7 @@ def test_equal(tmp_path: Path, name: str) -> None:
     check(tmp_path, "with_live.py", name, 0, "all ranks killed", "EQUAL bit by bit", *EQUAL[name])
 
 
-@pytest.mark.proof
-@pytest.mark.parametrize("name", size(["step_outside_commit"], REFUSED))
+@pytest.mark.long
+@pytest.mark.parametrize("name", REFUSED)
 def test_refused(tmp_path: Path, name: str) -> None:
     check(tmp_path, "with_live.py", name, *REFUSED[name], "FAILED without any kill")

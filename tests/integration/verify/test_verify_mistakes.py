@@ -41,8 +41,8 @@ def test_with_checkpoints(tmp_path: Path, name: str) -> None:
     check(tmp_path, "with_checkpoints.py", name, 1, WITH_CHECKPOINTS[name])
 
 
-@pytest.mark.proof
-@pytest.mark.parametrize("name", size(["with_live.py best_in_a_variable"], FROM_MEMORY))
+@pytest.mark.long
+@pytest.mark.parametrize("name", FROM_MEMORY)
 def test_with_a_state_in_memory(tmp_path: Path, name: str) -> None:
     script, _, arguments = name.partition(" ")
     check(tmp_path, script, arguments, 1, FROM_MEMORY[name])
