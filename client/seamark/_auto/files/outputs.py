@@ -344,10 +344,12 @@ class Outputs:
 
     # --- the actions ---------------------------------------------------------------------------------------
 
-    def first_version(self, path: str) -> str:
+    def first_version(self, path: str, *, is_checkpoint: bool = False) -> str:
         """Returns the copy of ``path`` that this stage has read the first time, or an empty string if there is none."""
         # After Ctrl-C the loop has not finished, and the resumed run must read the version that it writes later.
-        return "" if is_job_interrupted() else self.first_reads.before_read(path, self.position.stage)
+        if is_job_interrupted():
+            return ""
+        return self.first_reads.before_read(path, self.position, is_checkpoint=is_checkpoint)
 
     def divert(self, path: str, open_file: Any) -> Any:
         """Opens a temporary file in the place of a protected one. ``open_file`` takes an opener."""

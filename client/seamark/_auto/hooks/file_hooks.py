@@ -119,7 +119,7 @@ def watch_loads(owner: Any, name: str, path_name: str) -> None:
                 _before_step_reads(outputs, path_of_script(run, given))
         elif path := path_of_script(run, getattr(given, "name", "") if is_open else given):
             reads_first = not is_open and decide(outputs, Operation.LOAD, path) is Action.READ_FIRST
-            if reads_first and (kept := outputs.first_version(path)):
+            if reads_first and (kept := outputs.first_version(path, is_checkpoint=True)):
                 named.pop(path_name, None)
                 return load(kept, *arguments[1:], **named)
             run.before_read(path)

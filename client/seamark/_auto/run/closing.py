@@ -13,6 +13,7 @@ import sys
 
 import msgspec
 
+from seamark._auto.files.versions import remove_first_reads
 from seamark._auto.record import directory, finished, names
 from seamark._auto.sync import compile_cache, lists
 from seamark._base.environment import ADDRESS, ALONE, STAND_IN
@@ -120,6 +121,7 @@ def _tidy(order: ClosingOrder) -> None:
     for shelf in lists.shelves_of(order.run):
         shelf.keep_only_newest()
     compile_cache.remove(order.run)
+    remove_first_reads(order.run)
 
 
 def main() -> int:
