@@ -62,7 +62,6 @@ NEEDED = (
     *(f"package.{RESULT}.{name}" for name in ("_forward_cache", "_defaults", "_update_count")),
     "package.overrides.distributed._DatasetSamplerWrapper._sampler",
     "package.core.optimizer._MockOptimizer",
-    "package.strategies.Strategy._checkpoint_io",
 )
 """The attribute paths that must exist, relative to a trainer, a new data fetcher or Lightning's package."""
 OPTIONS = (
@@ -169,11 +168,6 @@ def loading_all_of(trainer: Any, path: str, loaded: Callable[[dict[str, Any]], N
         return checkpoint
 
     return wrapped(trainer.strategy, load_checkpoint=load)
-
-
-def saves_in_background(trainer: Any) -> bool:
-    """Whether a checkpoint may still be unwritten when the next step begins."""
-    return type(getattr(trainer.strategy, "_checkpoint_io", None)).__name__ == "AsyncCheckpointIO"
 
 
 @contextlib.contextmanager

@@ -39,7 +39,7 @@ from seamark._objects.locations import problem_with
 from seamark._state.loaders.samples import batch_size_of, rescaled
 from seamark._state.random_numbers import get_random_numbers, put_back_random_numbers
 from seamark._state.stateful import Value
-from seamark._torch.group import own_rank, world_size
+from seamark._torch.group import world_size
 from seamark._worker.connection.notices import tell_user
 from seamark._worker.errors.suspects import SUSPECTS
 
@@ -278,9 +278,6 @@ class FitLoop:
     def _begin(self) -> None:
         trainer, adapter = self._trainer, self._adapter
         suspect_untested(self._untested())
-        if inside.saves_in_background(trainer) and own_rank() == 0:
-            # No verdict covers files.
-            tell_user("a checkpoint file that AsyncCheckpointIO is still writing at a failure is lost")
         with refused_together():
             automatic = trainer.lightning_module.automatic_optimization
             # With manual optimization, global_step counts the step of each optimizer.
