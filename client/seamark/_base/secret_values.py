@@ -16,12 +16,14 @@ from seamark._base.shell import shell_word
 HIDDEN = "<hidden>"
 """Stands for a value in a printed command. A shell refuses to run it."""
 SHORTEST_SECRET = 8
-SECRET_NAME = re.compile(r"(?i)(.*[-_.])?((api)?key|token|pass(word|wd|phrase)?|credentials?|auth)|.*secret.*")
+SECRET_NAME = re.compile(
+    r"(?i)(.*[-_.])?((api)?key|token|(ssh)?pass|credentials?|auth)|.*[-_.]pwd|.*(secret|passw(or)?d|passphrase).*"
+)
 """The name of a variable or an option whose value is a secret, whatever it looks like."""
 TOKEN = re.compile(rf"[\w.+/~%-]{{{SHORTEST_SECRET},}}")
 """What a script may take out of a longer value, such as an address or JSON."""
 
-_KEY_OF_DATA = re.compile(r"(?!.*(api|access|secret)).*key [a-z_]+", re.IGNORECASE)
+_KEY_OF_DATA = re.compile(r"(?!.*(api|access|secret|pass)).*key [a-z_]+", re.IGNORECASE)
 """A name and its value, as in ``--input_key prompt``."""
 _PATH = re.compile(r"(~|\.\.?)?/[a-z][a-z0-9_-]*/[^@=]*")
 _WORD = re.compile(r"([A-Z]?[a-z]{0,20}|[A-Z]{1,12})\d{0,8}[A-Za-z]?")

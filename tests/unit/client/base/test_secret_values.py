@@ -36,6 +36,10 @@ def test_plain_arguments_are_shown(line):
         (["--password", "admin"], "admin"),
         (["--password", "admin=1"], "admin"),
         (["db.api_key=admin"], "admin"),
+        (["PGPASSWORD=admin"], "admin"),
+        (["--dbPassword", "admin"], "admin"),
+        (["--passphrase_of_key", "admin"], "admin"),
+        (["MYSQL_PWD=admin"], "admin"),
     ],
 )
 def test_a_possible_secret_is_neither_shown_nor_stored(arguments, secret):
