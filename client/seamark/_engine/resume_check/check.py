@@ -318,7 +318,10 @@ class ResumeChecker:
             if new and not is_job_interrupted():
                 self._records = self._records | new
                 if (latest := new[max(new)]).losses:
-                    self._state.recorded_loss = latest.step, latest.losses[0]
+                    # Each micro-batch has a share of the step's loss, and only the first ones are recorded.
+                    count = self._recorder.accumulated
+                    shares = latest.losses[:count]
+                    self._state.recorded_loss = latest.step, sum(shares) / len(shares) * count
                 self._store()
 
     def _store(self) -> None:

@@ -60,6 +60,7 @@ class Recorder:
 
     Attributes:
         losses: the number of backward passes that have been observed in the latest step.
+        accumulated: the number of backward passes before the latest recorded update, and at least 1.
         window: takes the batches of the latest step, also after `end`; None if these are not recorded.
     """
 
@@ -68,7 +69,8 @@ class Recorder:
         self._observations: deque[_Observation] = deque()
         self._latest = StepRecord(-1)
         self._hook: BackwardHook | None = None
-        self._step = self._thread = self.losses = 0
+        self._step = self._thread = self.losses = self._passes = 0
+        self.accumulated = 1
         self._has_snapshot = self._is_observed = self._has_updated = False
         self._without_gradients: dict[int, int] = {}
         """The numbers of the optimizers whose first gradients since the latest snapshot are missing, by their id."""
@@ -82,6 +84,7 @@ class Recorder:
         """
         self._step, self._thread, self.losses = step, threading.get_ident(), 0
         self._has_snapshot, self._is_observed, self._has_updated = has_snapshot, False, False
+        self._passes = 0
         self.window = BatchWindow(step, is_whole=True)
         if has_snapshot:
             self._without_gradients = {id(found): number for number, found in enumerate(self._optimizers())}
@@ -115,6 +118,7 @@ class Recorder:
             self._observe(None)
         if self._hook and not self._has_updated:
             self._has_updated = True
+            self.accumulated = max(self._passes, 1)
             # An update by hand is reported ahead of the backward pass that precedes it.
             self._note(self._step, update_at=max(self.losses, 1))
         if id(optimizer) in self._without_gradients and self._can_observe():
@@ -146,6 +150,7 @@ class Recorder:
         self._observations.append(observation)
 
     def _before_backward(self, outputs: Any) -> None:
+        self._passes += 1
         if self.losses < MOST_LOSSES:
             self._observe(next(iter(outputs), None))
 

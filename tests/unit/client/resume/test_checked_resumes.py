@@ -19,6 +19,7 @@ from seamark._engine import pacing
 from seamark._engine.fall_back import descent, ending
 from seamark._engine.resume_check import check
 from seamark._storage import traces
+from seamark._storage.catalog import steps_in
 from seamark._storage.disk.object_directory import open_directory
 from seamark._storage.disk.reader import newest_step
 from seamark._storage.memory.memory_storage import MemoryStorage
@@ -288,3 +289,15 @@ def test_the_loss_is_recorded_without_the_factor_of_a_grad_scaler(verdicts, memo
 @pytest.mark.parametrize("compiled", ["model", "step"])
 def test_recording_compiles_nothing(verdicts, memory, compiled):
     assert added_compilations("cpu", compiled, memory) == 0
+
+
+@pytest.mark.parametrize("parts", [1, 2, 8])
+def test_a_checkpoint_has_the_loss_of_all_micro_batches_of_a_step(verdicts, tmp_path, parts):
+    model = torch.nn.Linear(1, 1)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    state = seamark.track(tmp_path, model=model, optimizer=optimizer)
+    for _ in state.steps(3):
+        for _ in range(parts):
+            ((model(torch.ones(1)).sum() * 0 + 4) / parts).backward()
+        optimizer.step()
+    assert [saved.loss for saved in steps_in(str(tmp_path))] == [4.0]
