@@ -13,14 +13,15 @@ import functools
 import inspect
 import itertools
 from collections.abc import Callable, Container, Iterator, Mapping
-from types import CodeType, FunctionType, MemberDescriptorType, MethodType
+from dataclasses import dataclass
+from types import CodeType, FunctionType, MemberDescriptorType, MethodType, ModuleType
 from typing import Any, NamedTuple
 
 from torch import nn
 from torch.optim import Optimizer
 from torch.utils.data import Dataset
 
-from seamark._base.user_code import is_users_class, is_users_function, package_of
+from seamark._base.user_code import FRAMEWORKS, is_users_class, is_users_function, package_of
 from seamark._state.variables.baseline import MISSING
 from seamark._state.variables.kinds import SCALARS, attributes_of
 from seamark._torch.modules import SUBMODULES
@@ -36,8 +37,16 @@ IMPLICIT = ("__call__", "forward", "__getitem__", "__next__")
 NOT_ENTERED = ("torch", "deepspeed")
 """The packages whose methods look at everything, as when a scheduler finds its optimizer or an engine is saved."""
 
-Step = str | tuple[Any]
-"""The name of an attribute, or a constant subscript in a tuple."""
+
+@dataclass(frozen=True)
+class ByName:
+    """The attribute that a call of ``getattr`` reads. Only the ``start`` of its name is known, which may be empty."""
+
+    start: str
+
+
+Step = str | tuple[Any] | ByName
+"""The name of an attribute, a constant subscript in a tuple, or a call of ``getattr``."""
 HasLine = Callable[[str, int], bool]
 """Returns whether a line of a file counts."""
 
@@ -83,6 +92,8 @@ class Readings:
         self, code: CodeType, variables: Mapping[str, Any], lines: Container[int] | None, *, is_users: bool
     ) -> None:
         stored: set[tuple[str, tuple[Step, ...]]] = set()
+        is_of_library = package_of(code.co_filename) not in ("", *NOT_ENTERED, *FRAMEWORKS)
+        parameters = code.co_varnames[: code.co_argcount + code.co_kwonlyargcount] if is_of_library else ()
         for line, variable, steps, is_store in chains_in(code):
             if (lines is not None and line not in lines) or not self._has_line(code.co_filename, line):
                 continue
@@ -92,9 +103,13 @@ class Readings:
             self.calls_next |= variable == "next" or "__next__" in steps
             # What the code has assigned before is not the value that the variable has now.
             own = next((count for count in range(len(steps) + 1) if (variable, steps[:count]) in stored), None)
-            if own is None and variable in variables:
+            is_known = own is None and variable in variables
+            if ByName("") in steps and not (is_known and is_users):
+                # Any attribute of any object would be everything.
+                steps = steps[: steps.index(ByName(""))]
+            if is_known:
                 self._todo.append((variables[variable], steps))
-            elif is_users and (rest := steps[own:]) and rest not in self.loose:
+            elif (is_users or variable in parameters) and (rest := steps[own:]) and rest not in self.loose:
                 self.loose.add(rest)
                 self._todo += [(self.read[number], rest) for number in self._passed if _fits(self.read[number], rest)]
 
@@ -103,6 +118,11 @@ class Readings:
             return
         if not steps:
             self._pass_on(thing)
+            return
+        if isinstance(steps[0], ByName):
+            start = steps[0].start
+            names = () if type(thing) is ModuleType else attributes_of(thing)
+            self._todo += [(thing, (name,)) for name in {start, *names} if name.startswith(start)]
             return
         found = _member(thing, steps[0])
         is_own = type(steps[0]) is tuple or steps[0] in attributes_of(thing)
@@ -140,7 +160,7 @@ class Readings:
             self._todo += [(thing, (name,)) for name in IMPLICIT]
 
     def _enter(self, function: Any, owner: Any) -> None:
-        """Adds a function of the script, or a library's method with only the chains that begin at its ``owner``."""
+        """Adds a function of the script, or one of a library with only the chains that begin at its parameters."""
         if type(function) is not FunctionType or (id(function), id(owner)) in self._entered:
             return
         self._entered.add((id(function), id(owner)))
@@ -150,7 +170,7 @@ class Readings:
         variables = _variables_of(function) if is_users else {}
         if owner is not MISSING and code.co_argcount and package_of(code.co_filename) not in NOT_ENTERED:
             variables[code.co_varnames[0]] = owner
-        if is_users or variables:
+        if is_users or package_of(code.co_filename) not in NOT_ENTERED:
             self._add_code(code, variables, None, is_users=is_users)
 
 
@@ -170,7 +190,7 @@ def _variables_of(function: FunctionType) -> dict[str, Any]:
     return found
 
 
-def _member(thing: Any, step: Step) -> Any:
+def _member(thing: Any, step: str | tuple[Any]) -> Any:
     """Returns an attribute or an item, or ``MISSING``. It runs no code of the script."""
     kind = type(thing)
     if isinstance(step, tuple):
@@ -198,7 +218,7 @@ def chains_in(code: CodeType) -> list[Chain]:
     """Returns the chains of a function and of those inside it, in the order in which they are evaluated."""
     chains: list[Chain] = []
     is_open = False
-    for line, word, value in _operations(code):
+    for line, word, value in _with_getattr(_operations(code)):
         if word in ("load", "store"):
             chains.append(Chain(line, value, is_store=word == "store"))
         elif word in ("get", "set"):
@@ -210,6 +230,20 @@ def chains_in(code: CodeType) -> list[Chain]:
             chains += [chain._replace(variable="") if chain.variable in own else chain for chain in inner]
         is_open = word in ("load", "get")
     return [chain for chain in chains if not chain.variable.startswith("__") and (chain.variable or not chain.is_store)]
+
+
+def _with_getattr(operations: Iterator[tuple[int, str, Any]]) -> Iterator[tuple[int, str, Any]]:
+    """Yields the operations, and a `ByName` at the end of the chain that is the first argument of ``getattr``."""
+    loaded = ""
+    is_in_argument = False
+    for line, word, value in operations:
+        if is_in_argument and word != "get":
+            yield line, "get", ByName(value if word == "text" else "")
+            is_in_argument = False
+        if word == "load":
+            is_in_argument = loaded == "getattr"
+            loaded = value
+        yield line, word, value
 
 
 def _operations(code: CodeType) -> Iterator[tuple[int, str, Any]]:
@@ -229,6 +263,8 @@ def _operations(code: CodeType) -> Iterator[tuple[int, str, Any]]:
             yield line, "set" if following.opname == "STORE_SUBSCR" else "get", (value,)
         elif is_constant and isinstance(value, CodeType):
             yield line, "code", value
+        elif is_constant and type(value) is str:
+            yield line, "text", value
         elif name in ("LOAD_ATTR", "STORE_ATTR"):
             yield line, "get" if name == "LOAD_ATTR" else "set", value
         elif name.startswith(("LOAD", "STORE")) and any(scope in name for scope in _SCOPES) and "CLEAR" not in name:

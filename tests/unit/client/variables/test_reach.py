@@ -51,6 +51,11 @@ def prepare(owner):
     owner.model.train()
 
 
+def of_library(source: str):
+    """Returns a function of an installed package."""
+    return eval(compile(source, "/venv/site-packages/library.py", "eval"))
+
+
 def reads(source: str, has_line=lambda file, line: True) -> bool:
     large = torch.zeros(2)
     trainer = Trainer(large)
@@ -65,6 +70,9 @@ def reads(source: str, has_line=lambda file, line: True) -> bool:
         "bound": functools.partial(report, trainer),
         "report": report,
         "prepare": prepare,
+        "option": lambda owner, name: getattr(owner, name),
+        "summarize": of_library("lambda owner: owner.large.sum()"),
+        "evaluate": of_library("lambda owner, name: owner.model(getattr(owner, name))"),
     }
     reach = Readings(has_line)
     reach.add(compile(source, "train.py", "exec"), variables, range(1, 9))
@@ -91,6 +99,11 @@ def reads(source: str, has_line=lambda file, line: True) -> bool:
         "sum(large[index] for index in range(2))",
         "closure()",
         "bound()",
+        "getattr(trainer, 'large', None)",
+        "getattr(trainer, 'mean')",
+        "getattr(trainer, f'la{rest}')",
+        "getattr(plain, name).sum()",
+        "summarize(plain)",
     ],
 )
 def test_a_read_is_found(source):
@@ -108,6 +121,10 @@ def test_a_read_is_found(source):
         "trainer.renew()",
         "large.zero_()",
         "slotted.empty",
+        "getattr(trainer, 'model').train()",
+        "getattr(trainer.model, name)",
+        "option(plain, 'model')",
+        "evaluate(plain, 'rows')",
         "[large for large in range(2)]",
         "\n" * 8 + "print(large)",
     ],
