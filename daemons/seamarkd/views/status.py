@@ -458,7 +458,9 @@ def _jobs(report: Report, coordinator: CoordinatorStatus, waiting: Mapping[str, 
         finished = set(coordinator.details.get(job.job, JobDetails()).finished)
         awaited = job.slowness.rank if job.slowness else -1
         members = sorted(coordinator.members.get(job.job, []), key=partial(worst_first, finished, awaited))
-        report.members[job.job] = [rank_row(member, finished, awaited) for member in members[:MEMBERS_SHOWN]]
+        report.members[job.job] = [
+            rank_row(member, finished, awaited, is_paused=job.is_paused) for member in members[:MEMBERS_SHOWN]
+        ]
         report.more_members[job.job] = max(0, len(members) - MEMBERS_SHOWN)
 
 
@@ -493,12 +495,14 @@ def worst_first(finished: Collection[str], awaited: int, member: MemberStatus) -
     return member.alive or member.member in finished, member.rank != awaited, member.step, member.rank
 
 
-def rank_row(member: MemberStatus, finished: Collection[str], awaited: int = -1) -> RankRow:
+def rank_row(member: MemberStatus, finished: Collection[str], awaited: int, *, is_paused: bool) -> RankRow:
     """The row of a rank; ``finished`` are the members that have done their work."""
     if member.alive:
         return RankRow(member, "slow" if member.rank == awaited else "alive", bad=False)
     if member.member in finished:
         return RankRow(member, "finished", bad=False)
+    if is_paused:
+        return RankRow(member, "paused", bad=False)
     return RankRow(member, "dead" if member.pid else "not started", bad=True)
 
 

@@ -163,7 +163,8 @@ def job_view(
     sentence = status.result or activity_of(status)
     slowness = status.slowness
     shown = incidents[-INCIDENTS_SHOWN:][::-1]
-    ranks = rank_lines(members, incidents, finished, pace.computes if pace else {}, slowness.rank if slowness else -1)
+    awaited = slowness.rank if slowness else -1
+    ranks = rank_lines(members, incidents, finished, pace.computes if pace else {}, awaited, is_paused=status.is_paused)
     limit = len(ranks) if every_rank else RANKS_SHOWN
 
     def date(incident: Incident) -> float | None:
@@ -214,6 +215,8 @@ def rank_lines(
     finished: Collection[str],
     computes: Mapping[str, float],
     awaited: int,
+    *,
+    is_paused: bool,
 ) -> list[RankLine]:
     """Builds the rank table: missing ranks first, then the straggler, ranks with faults, and the rest by step."""
     longest = max(computes.values(), default=0.0)
@@ -232,7 +235,7 @@ def rank_lines(
     lines = []
     for member in sorted(members, key=order):
         own = faults.get(member.member, [])
-        _, state, is_bad = rank_row(member, finished, awaited)
+        _, state, is_bad = rank_row(member, finished, awaited, is_paused=is_paused)
         step = step_text(member.step)
         last = own[-1] if own else ""
         line = RankLine(member.rank, member.node, member.pid, state, is_bad, step, len(own), last)

@@ -148,6 +148,7 @@ def test_the_urgent_job_gets_the_slots_once_the_lower_one_has_saved():
     text = " ".join(drawn(status, lighthouse()).split())
     assert "5 starting" in text
     assert "paused for urgent; waits" in text
+    assert "dead" not in text
     page = overview(status, "no lighthouse", [])
     assert {(job.name, job.state, job.priority) for job in page.jobs} >= {
         ("low", "paused", 0),
