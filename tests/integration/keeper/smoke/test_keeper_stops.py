@@ -106,6 +106,29 @@ def test_a_stop_leaves_nothing_behind(directory: Path, manner: str) -> None:
     play(scenario())
 
 
+def test_a_program_outlives_the_success_of_its_job_but_a_fork_does_not(directory: Path) -> None:
+    source = """
+        import os, signal, subprocess
+        print(0, os.getpid())
+        print(1, subprocess.Popen(["sleep", "600"]).pid)
+        if os.fork() == 0:
+            print(2, os.getpid())
+            signal.pause()
+    """
+
+    async def scenario() -> None:
+        async with keeper(directory) as session:
+            await session.start("uploads", session.script(source))
+            _, program, fork = await session.family("uploads")
+            assert (await session.next_exit()).status == 0
+            assert await session.client.stop(DEADLINE, succeeded=True) == []
+            assert running(program)
+            os.kill(program, signal.SIGKILL)
+            assert not running(fork)
+
+    play(scenario())
+
+
 def test_two_that_stop_a_keeper_at_once_get_an_answer_or_an_error_each(directory: Path) -> None:
     async def scenario() -> None:
         async with keeper(directory) as session:

@@ -15,6 +15,7 @@ from collections.abc import Iterable
 
 from ..shared import marks, system_calls
 from .log import log_line
+from .processes import descriptors
 
 # As in seamark._base.environment and seamark._worker.host.host_memory.
 MEMORY_FD = "SEAMARK_MEMORY_FD"
@@ -48,15 +49,16 @@ def keepers_memory(socket_path: str, from_agent: int | None) -> int | None:
 
 def find_memory(socket_path: str, pids: Iterable[int]) -> int | None:
     """Open the memory of the job that uses `socket_path` through one of `pids`. Returns None if none holds it."""
-    wanted = f"/memfd:{_name(socket_path)} (deleted)"
     for pid in pids:
-        with contextlib.suppress(OSError):
-            for number in os.listdir(f"/proc/{pid}/fd"):
-                path = f"/proc/{pid}/fd/{number}"
-                with contextlib.suppress(OSError):
-                    if os.readlink(path) == wanted:
-                        return os.open(path, os.O_RDWR | os.O_CLOEXEC)
+        for path in descriptors_of_memory(pid, _name(socket_path)):
+            with contextlib.suppress(OSError):
+                return os.open(path, os.O_RDWR | os.O_CLOEXEC)
     return None
+
+
+def descriptors_of_memory(pid: int, name: str = MEMORY_NAME) -> list[str]:
+    """Return the paths of a process's descriptors of a job's memory whose name begins with `name`."""
+    return [f"/proc/{pid}/fd/{fd}" for fd, target in descriptors(pid).items() if target.startswith(f"/memfd:{name}")]
 
 
 def has_save_order(memory: int | None) -> bool:

@@ -164,3 +164,13 @@ def lives(pid: int) -> bool:
         # If only the main thread has ended, the state is that of a zombie, but the process has other threads.
         return fields[0] not in (b"Z", b"X") or int(fields[17]) > 1
     return False
+
+
+def descriptors(pid: int) -> dict[str, str]:
+    """Map each open file descriptor of a process to its target in /proc."""
+    found = {}
+    with contextlib.suppress(OSError):
+        for fd in os.listdir(f"/proc/{pid}/fd"):
+            with contextlib.suppress(OSError):
+                found[fd] = os.readlink(f"/proc/{pid}/fd/{fd}")
+    return found

@@ -11,7 +11,7 @@ import os
 import stat
 from dataclasses import dataclass
 
-from ..base.processes import is_dying, stat_fields
+from ..base.processes import descriptors, is_dying, stat_fields
 from ..base.records import Record
 from ..imports.preload import has_gpu
 from ..shared import job_settings, marks
@@ -87,27 +87,17 @@ class Ending:
         return fields[0] in (b"D", b"t") or self.worked - before >= WORKING_SHARE * self.record.exit_timeout
 
 
-def _descriptors(pid: int) -> dict[str, str]:
-    """Map each open file descriptor of a process to its target in /proc."""
-    found = {}
-    with contextlib.suppress(OSError):
-        for fd in os.listdir(f"/proc/{pid}/fd"):
-            with contextlib.suppress(OSError):
-                found[fd] = os.readlink(f"/proc/{pid}/fd/{fd}")
-    return found
-
-
 def _written_files(pid: int) -> list[str]:
     """The files that a process has locked or has open for writing, except its log."""
-    descriptors = _descriptors(pid)
+    targets = descriptors(pid)
     found = set()
-    for fd, path in descriptors.items():
+    for fd, path in targets.items():
         # The file itself is not asked, because its file system may hang.
         if path.startswith("/") and not path.startswith(("/dev/", "/proc/")) and not path.endswith(" (deleted)"):
             with contextlib.suppress(OSError), open(f"/proc/{pid}/fdinfo/{fd}") as info:
                 if os.lstat(f"/proc/{pid}/fd/{fd}").st_mode & stat.S_IWUSR or "\nlock:" in info.read():
                     found.add(path)
-    return sorted(found - {descriptors.get("2")})
+    return sorted(found - {targets.get("2")})
 
 
 def _has_fixed_port(pid: int) -> bool:
@@ -115,7 +105,7 @@ def _has_fixed_port(pid: int) -> bool:
 
     Gloo lets the kernel choose its ports, and listens on one address.
     """
-    sockets = set(_descriptors(pid).values())
+    sockets = set(descriptors(pid).values())
     with open("/proc/sys/net/ipv4/ip_local_port_range") as file:
         low, high = map(int, file.read().split())
     for table in ("tcp", "tcp6"):

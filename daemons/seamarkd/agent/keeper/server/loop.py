@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable, Iterable
 
 from ..base.log import log_line
-from ..base.memory import announce_interrupt
+from ..base.memory import announce_interrupt, descriptors_of_memory
 from ..base.processes import (
     ReservedDescriptor,
     Signal,
@@ -87,6 +87,7 @@ class Keeper:
         self._reserved = ReservedDescriptor()
         self._stop: Stop | None = None
         self._stop_requests: list[tuple[Connection, int | None]] = []
+        self._has_succeeded = False
         self._search_failed = False
         self._has_children = False
         self._signals: set[int] = set()
@@ -450,6 +451,7 @@ class Keeper:
 
     def _on_stop(self, connection: Connection, request: Message) -> None:
         if flag(request, "succeeded"):
+            self._has_succeeded = True
             self._writer.succeed(time.monotonic())
         elif not flag(request, "save", True):
             self._writer.skip(time.monotonic())
@@ -537,8 +539,10 @@ class Keeper:
             ignored, spared = self._failed_endings() - awaited, self._launcher.standbys.pids() | self._writer.pids
             if not stop.final:
                 ignored |= self._of_shell(below)
+            if self._has_succeeded:
+                ignored |= set(filter(self._outlives_success, below))
             below = {pid: group for pid, group in below.items() if pid not in ignored and not {pid, group} & spared}
-            if self._writer.pids and not (below or awaited or self._records.living):
+            if (self._writer.pids or self._has_succeeded) and not (below or awaited or self._records.living):
                 below = None
         workers, has_ranks = self._records.workers() | awaited, bool(self._records.launched_ranks())
         commands = {pid: command_of(pid) for pid in below or () if pid not in workers}
@@ -566,6 +570,17 @@ class Keeper:
         self._stop_requests.clear()
         self._stop = None
         return stop.final
+
+    def _outlives_success(self, pid: int) -> bool:
+        """Whether a process is a program that the script has left running, such as an upload.
+
+        As under torchrun, it goes on. A fork of a worker would keep the memory of all snapshots in use.
+        """
+        command = command_of(pid)
+        is_ours = pid in self._records.living or pid in self._endings or " -m seamark." in " ".join(command)
+        is_helper = is_resource_tracker(command) or logger_packages.is_logger_command(command)
+        # A process that exits shows no descriptors any more.
+        return not (is_ours or is_helper or descriptors_of_memory(pid) or is_dying(pid))
 
     def _ask_for_time(self) -> None:
         """Starts the agent's time limit for the stop again."""
