@@ -128,17 +128,17 @@ def why_no_replay(facts: Facts) -> str:
 
 def cost_of(obstacle: Obstacle, seconds: float) -> str:
     """Returns the line that says what a failure would cost a run that has trained for ``seconds``."""
-    last_resort = "leave the resume to the script if it has its own, or else stop the job"
+    last_resort = "needs the script's own resume"
     if obstacle.rung is Rung.ANCHOR:
         effect = "a failure would repeat the epoch"
     elif not obstacle.is_certain and seconds >= LONGEST_REPLAY:
-        effect = f"if a resume differs, Seamark would {last_resort}"
+        effect = f"if a resume differs, the job stops or {last_resort}"
     elif not obstacle.is_certain:
         effect = "a failure in the first hour of training would repeat the run from its start"
     elif obstacle.rung is Rung.REPLAY and seconds < LONGEST_REPLAY:
-        effect = f"a failure would repeat the run from its start. After an hour of training, it would {last_resort}"
+        effect = "a failure would repeat the run from its start, and after an hour of training may stop the job"
     else:
-        effect = f"a failure would {last_resort}"
+        effect = f"after a failure, the job stops or {last_resort}"
     return f"{_lack(obstacle)}, so {effect}"
 
 

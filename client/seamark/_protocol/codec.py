@@ -116,9 +116,14 @@ def _fitted(message: Message) -> list[bytes]:
         error = _refusal(frames)
         if error is not None and error.reason is not Reason.TOO_LARGE:
             break
-    if error is not None:
-        raise UnsendableError(sentence(type(message), str(error)))
-    return frames
+    if error is None:
+        return frames
+    try:
+        # A peer refuses a huge list before it looks at the fields, so only this names the field.
+        msgspec.convert(msgspec.to_builtins(cut_texts(message, SHORTER[0])), type=type(message))
+    except msgspec.ValidationError as invalid:
+        raise UnsendableError(sentence(type(message), f"{type(message).__name__}: {invalid}")) from None
+    raise UnsendableError(str(error))
 
 
 def _refusal(frames: list[bytes]) -> ProtocolError | None:

@@ -3,25 +3,28 @@
 from __future__ import annotations
 
 import os
+import time
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
 import click
 
-from seamark._base.shell import seamark_command
+from seamark._base.shell import seamark_command, shell_word
 from seamark._protocol.messages import (
     INTERRUPTED_BY_USER,
     RANKS,
     REPLICAS,
     Acknowledged,
     DrainNode,
+    FollowJob,
     ForgetNode,
     InjectFailure,
     JobStatus,
     StopJob,
 )
 from seamarkd.cli.options import config_option
+from seamarkd.cli.run.job_end import advice_lines, what_is_saved
 from seamarkd.cli.sender import sender
 from seamarkd.config.addresses import connectable
 from seamarkd.config.directories import job_directory
@@ -31,6 +34,10 @@ from seamarkd.remote.client import ANSWER_TIMEOUT, REPEAT_INTERVAL, DaemonClient
 from seamarkd.remote.errors import RefusedError, UnreachableError
 from seamarkd.runtime.echo import echo
 from seamarkd.standalone_jobs import running_coordinator
+
+CANCEL_WAIT = 5.0
+"""Seconds for which ``seamark cancel`` waits for the job's end, to name the saved step."""
+CANCEL_POLL = 0.1
 
 
 @click.command()
@@ -52,9 +59,19 @@ def cancel(job: str, reason: str, no_save: bool, config: Path | None) -> int:
     if address := running_coordinator(job_directory(job)):
         with DaemonClient(address) as coordinator:
             status = coordinator.ask(request, JobStatus, ANSWER_TIMEOUT)
-    else:
-        status = ask_coordinator(config, request, JobStatus)
-    echo(f"job {job}: {status.state.lower()}")
+        # The job's own command says what is saved.
+        echo(f"job {job}: {status.state.lower()}")
+        return 0
+    status = ask_coordinator(config, request, JobStatus)
+    deadline = time.monotonic() + CANCEL_WAIT
+    while status.state == "STOPPING" and time.monotonic() < deadline:
+        time.sleep(CANCEL_POLL)
+        status = ask_coordinator(config, partial(FollowJob, job=job), JobStatus)
+    echo("; ".join(filter(None, (f"job {job}: {status.state.lower()}", what_is_saved(status)))))
+    if status.state == "STOPPING":
+        echo(f"to see which step it saves and how to resume, run: seamark run --attach {shell_word(job)}")
+    for line in advice_lines(status, None):
+        echo(line)
     return 0
 
 

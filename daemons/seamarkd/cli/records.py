@@ -87,6 +87,12 @@ def stored_job(job: str, source: Source) -> Iterator[StoredJob]:
         yield StoredJob(over(record, now) if source.is_standalone else record, database, now)
 
 
+def stored_jobs(source: Source) -> list[JobRecord]:
+    """Reads all jobs from the database of a coordinator that does not answer. It raises as `stored_job` does."""
+    with _open("", source) as database:
+        return database.jobs()
+
+
 def _open(job: str, source: Source) -> AbstractContextManager[DatabaseReader]:
     if source.url:
         psycopg_or_advice()

@@ -80,7 +80,7 @@ def test_the_commands_for_a_run_with_other_arguments_continue_it(tmp_path, scrip
         machine.job.terminate()
         machine.job.wait(90)
         assert f"unfinished run at step {step} " in machine.text.splitlines()[0]
-        printed = re.search(f"^  {which}: (.*)", machine.text, re.MULTILINE)[1]
+        printed = re.search(f"^  to continue it {which}: (.*)", machine.text, re.MULTILINE)[1]
         (machine.home / "hold").unlink()
         env = machine.env | {"PATH": f"{Path(sys.executable).parent}:{machine.env['PATH']}"}
         done = subprocess.run(["bash", "-c", printed], cwd=machine.home, env=env, capture_output=True, text=True)

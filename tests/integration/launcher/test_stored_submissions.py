@@ -140,7 +140,9 @@ def test_a_resume_waits_for_a_job_that_is_still_stopping(cluster, script, tmp_pa
     script.write_text(f"import signal; signal.signal(signal.SIGTERM, signal.SIG_IGN){SCRIPT}")
     cluster.command("run", "--detach", "--name", "slow", *PLAIN, str(script), str(tmp_path))
     wait_for("its start", lambda: starts(tmp_path))
-    cluster.command("cancel", "slow")
+    with subprocess.Popen([*SEAMARK, "cancel", "slow"], env=cluster.env) as cancel:
+        wait_for("its stop", lambda: "stopping" in cluster.command("why", "slow"))
+        cancel.kill()
     with subprocess.Popen([*SEAMARK, "resume", "slow"], env=cluster.env, stderr=subprocess.PIPE, text=True) as process:
         assert process.stderr.readline() == "waiting until job slow has stopped\n"
         (tmp_path / "finish").touch()

@@ -35,7 +35,7 @@ def test_a_nan_that_comes_once_and_a_flipped_bit_each_cost_one_step(tmp_path: Pa
     nan = "step 2 has put NaN or inf into model.layers.0.weight on all ranks, beginning on rank 1"
     flip = "step 6 has made model.layers.0.bias on rank 2 differ from its 2 replicas"
     for what in (nan, flip):
-        assert f"{what}, but not when it was computed again. That points to the hardware of" in run.text
+        assert f"{what}, but not when it was computed again. The cause may be" in run.text
     assert "not known" not in run.text
 
 

@@ -76,7 +76,7 @@ def test_a_stream_with_a_shuffle_buffer_loses_no_sample(tmp_path: Path) -> None:
 @pytest.mark.suite
 def test_the_ranks_that_are_left_take_the_rest_of_the_epoch(tmp_path: Path) -> None:
     (script := tmp_path / "script.py").write_text(SCRIPT)
-    options = ("--restart-policy", "min-healthy", "--nnodes", "2:3", "--nproc-per-node", "1")
+    options = ("--restart-policy", "min-healthy", "--nnodes", "2:3", "--nproc-per-node", "1", "--verbose")
     # 14 steps of three ranks, and 9 of two.
     with (
         suite(tmp_path / "s", agents=3, slots=1) as one,

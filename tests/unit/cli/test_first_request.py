@@ -10,8 +10,10 @@ import pytest
 from msgspec.structs import replace
 
 from seamark._protocol.messages import (
+    IS_QUEUED,
     IS_RUNNING,
     IS_STALLED,
+    NOT_PROTECTED,
     OTHER_END,
     REFUSED,
     RESUME,
@@ -112,6 +114,13 @@ def test_a_restart_is_said_once_with_its_new_pids_also_if_no_status_has_shown_it
         assert said.count(once) == 1, said
 
 
+def test_a_lost_node_is_named_once_before_the_wait_for_another(capsys) -> None:
+    waits = replace(RUNNING, state="PENDING", activity=IS_QUEUED, sentence="waits", restarted_because="b is gone")
+    again = replace(RUNNING, generation=1, restarted_because="b is gone")
+    assert Follower(Lost(waits, waits, again), "job").attach() == 0
+    assert capsys.readouterr().err.splitlines()[1:4] == ["job  b is gone", "job  waits", "job  is running"]
+
+
 def test_a_success_ends_with_one_line_that_also_names_the_final_checkpoint(capsys) -> None:
     saved = "the newest saved state is step 7 in /data"
     assert (
@@ -119,6 +128,14 @@ def test_a_success_ends_with_one_line_that_also_names_the_final_checkpoint(capsy
         == 0
     )
     assert capsys.readouterr().err.splitlines()[-1] == f"job job succeeded: done (1.0 s, no restart); {saved}"
+
+
+def test_an_attached_command_repeats_only_the_note_that_the_job_is_not_protected(capsys) -> None:
+    status = replace(RUNNING, notes=["stale", "no loop"], coded_notes=[Note("no loop", NOT_PROTECTED)])
+    coordinator = Lost(replace(status, notes=[*status.notes, "new"]))
+    coordinator.ask = lambda *_: status
+    assert Follower(coordinator, "job").attach() == 0
+    assert [line for line in capsys.readouterr().err.splitlines() if "note" in line] == ["note: no loop", "note: new"]
 
 
 def test_a_slow_rank_is_said_once(capsys) -> None:

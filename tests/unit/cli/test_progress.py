@@ -26,9 +26,9 @@ from seamark._protocol.messages import (
     Stamps,
 )
 from seamarkd.cli.run.progress import (
+    BRIEF,
     MAX_REQUESTS,
     SLOW,
-    SLOW_SAVE,
     VERDICT_WAIT,
     Events,
     Notes,
@@ -87,8 +87,8 @@ def test_a_drain_is_not_printed_again_after_each_save():
 
 
 def test_only_a_slow_save_is_printed_and_without_its_step_which_may_still_change():
-    assert printed(RUNS, saving(3), saving(5), saving(5), seconds=SLOW_SAVE / 4) == []
-    assert printed(RUNS, saving(3), saving(5), saving(5), seconds=SLOW_SAVE) == ["is saving its state to /data"]
+    assert printed(RUNS, saving(3), saving(5), saving(5), seconds=BRIEF / 4) == []
+    assert printed(RUNS, saving(3), saving(5), saving(5), seconds=BRIEF) == ["is saving its state to /data"]
 
 
 @pytest.mark.parametrize(("verbose", "notes"), [(False, ["a warning"]), (True, ["a fact", "a warning"])])
@@ -99,6 +99,12 @@ def test_a_detail_needs_verbose(verbose, notes):
 
 def test_a_wait_and_its_end_are_printed():
     assert printed(saying("waits for its turn"), doing(IS_STARTING), RUNS, RUNS) == ["waits for its turn", "is running"]
+
+
+def test_a_brief_wait_for_the_other_hosts_is_not_printed():
+    waits = replace(saying("waits for hosts"), state="PENDING")
+    assert printed(waits, waits, RUNS, seconds=BRIEF / 2) == []
+    assert printed(waits, waits, RUNS, seconds=BRIEF) == ["waits for hosts", "is running"]
 
 
 def test_a_slow_start_is_printed_once():

@@ -78,6 +78,19 @@ def test_the_semaphores_of_an_ended_rank_get_no_warning(tmp_path, capfd, kind, i
     assert capfd.readouterr().out == f"loss 0.5{warning * is_printed}\nstep 2\n"
 
 
+def test_the_backtrace_of_a_thread_that_has_lost_the_store_is_left_out(tmp_path, capfd):
+    backtrace = (
+        "[rank1]:[W110 02:11:05.419 TCPStore.cpp:125] [c10d] recvValue failed on SocketImpl(fd=9): Failed to recv\n"
+        "Exception raised from recvBytes at /pytorch/torch/csrc/distributed/c10d/Utils.hpp:682 (most recent first):\n"
+        "frame #0: c10::Error::Error(c10::SourceLocation, std::string) + 0x9d (0x7f in libc10.so)\n"
+        "<omitting python frames>\n"
+        "frame #9: <unknown function> + 0x891f5 (0x7f in libc.so.6)\n\n"
+    )
+    with printing(tmp_path):
+        (tmp_path / "rank_0.log").write_text(f"step 1\n{backtrace}step 2\n")
+    assert capfd.readouterr().out == "step 1\nstep 2\n"
+
+
 def test_long_logs_are_printed_unchanged(tmp_path: Path, capfdbinary: pytest.CaptureFixture[bytes]) -> None:
     text = b"".join(b"\x1b[1m%d\xff\r\n" % step for step in range(30_000)) + b"x" * 200_000
     with printing(tmp_path):
@@ -198,7 +211,13 @@ def test_the_same_exception_on_several_ranks_is_one_event() -> None:
     assert [with_tee.split(RAISED, rank, 0.0)[0] for rank in range(2)] == [RAISED, short]
 
 
-def test_the_traceback_of_a_bad_step_is_left_out() -> None:
+@pytest.mark.parametrize(
+    "error",
+    [
+        b"[rank1]: seamark._engine.bad_steps.verdicts.BadStep: step 3 has put NaN or inf into w\n",
+        b"[rank1]: RuntimeError: [gloo/transport/tcp/pair.cc:547] Connection closed by peer [127.0.0.1]:4711\n",
+    ],
+)
+def test_the_traceback_of_a_bad_step_or_of_a_lost_peer_is_left_out(error: bytes) -> None:
     calls = b'[rank1]: Traceback (most recent call last):\n[rank1]:   File "t.py", line 3, in <module>\n'
-    error = b"[rank1]: seamark._engine.bad_steps.verdicts.BadStep: step 3 has put NaN or inf into w\n"
     assert Tracebacks().split(b"before\n" + calls + error + b"after\n", 0, 0.0) == (b"before\nafter\n", b"")

@@ -106,7 +106,7 @@ def test_the_steps_of_a_refused_resume_are_no_loss(code: str, reports: list[Repo
 
 def test_each_training_counts_its_own_steps() -> None:
     bench = stopping([*begins("/a"), runs(90), SaveReport("/a", 100), *begins("/b", -1), runs(100), runs(2), ends(3)])
-    assert lines_of(bench)[1:] == ["3 finished steps of /b are lost", "to resume, run the job's command again"]
+    assert lines_of(bench)[1:] == ["3 finished steps of /b are lost", "to resume, run: seamark resume job"]
 
 
 def test_a_training_without_a_directory_loses_all_steps() -> None:

@@ -182,9 +182,11 @@ def test_an_unpublished_kill_is_the_cause_although_its_peer_was_reported_first(o
     tail = ["Traceback (most recent call last):", error]
     job.send(WorkerExited(0, "job", 0, "job/0", "g0r0", 1, False, False, False, "", "/log", tail, 0))
     job.send(WorkerExited(0, "job", 0, "job/1", "g0r1", -9, False, False, ordered, "", "/log", [], 0))
+    assert "by peer" not in job.job.texts.sentence
     job.restart()
     (incident,) = job.job.incidents.incidents
     assert (incident.failures[0].rank, incident.failures[0].node) == (culprit, "n0")
+    assert job.job.restart.reason.startswith(f"rank {culprit} ")
 
 
 def test_an_event_that_is_slower_than_the_restart_belongs_to_its_incident():

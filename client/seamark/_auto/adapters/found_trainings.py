@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import sys
+import threading
+from collections.abc import Collection
 
 from seamark._auto.phases import REPLAY
 from seamark._auto.run.script_run import current_run
 from seamark._base.aborts import RunRefused
-from seamark._worker.connection.notices import abort_job
+from seamark._worker.connection.notices import abort_job, tell_user
 from seamark._worker.errors.hook_errors import has_failed, tell_unprotected
 
 NOTHING = (
@@ -15,6 +17,8 @@ NOTHING = (
     "transformers, Lightning or torchtitan, or a for or while loop that updates the weights, in the main thread and "
     "after init_process_group"
 )
+LONGEST_WITHOUT_TRAINING = 60.0
+"""Seconds after its first batch at which a script without an optimizer is told that it is not protected."""
 
 _found: set[bool] = set()
 """The kinds of training loops found so far: True for a framework's trainer, False for a custom loop."""
@@ -53,8 +57,26 @@ def tell_of_updates(place: str, why: str) -> None:
         run.leave_unprotected()
 
 
+def expect_training(optimizers: Collection[object]) -> None:
+    """Warns later if a script that has begun to read batches still has no optimizer, as in batch inference."""
+
+    def warn() -> None:
+        run = current_run()
+        if not optimizers and _has_found_nothing() and not (run and run.saved):
+            tell_user("not protected so far: the script reads batches but does not train. A failure would repeat that")
+
+    if not optimizers:
+        timer = threading.Timer(LONGEST_WITHOUT_TRAINING, warn)
+        timer.daemon = True
+        timer.start()
+
+
 def tell_that_nothing_is_found() -> None:
     """Warns once if no training loop was found, unless the script uses ``track`` or ``call.live``."""
-    trainings = sys.modules.get("seamark._engine.trainings")
-    if not _found and not has_failed() and not (trainings and trainings.has_trainings()):
+    if _has_found_nothing():
         tell_unprotected(NOTHING)
+
+
+def _has_found_nothing() -> bool:
+    trainings = sys.modules.get("seamark._engine.trainings")
+    return not _found and not has_failed() and not (trainings and trainings.has_trainings())

@@ -42,7 +42,7 @@ from seamark._protocol.messages.advice import STOPPED_RUN
 from seamark._state.schema import Metadata, PackedState, entries
 from seamark._state.tracked_state import TrackedState
 from seamark._torch.group import barrier, gather, of_rank, own_rank
-from seamark._worker.connection.notices import some, tell_user
+from seamark._worker.connection.notices import some, tell_detail, tell_user
 
 
 def name_protected(what: str, place: str) -> None:
@@ -432,8 +432,8 @@ def _name_unused(directories: Iterable[str]) -> None:
         options = user_changes.resume_from_options(runs[0])
         tell_user(
             f"this job starts from step 0. The same script has left a state in {some(found, ', ')}, with other "
-            "arguments or as another task. To resume that run, use its original command. To continue it with this "
-            f"job's arguments, stop this job. After that{run_with(options)}",
+            "arguments or as another task",
             code=STOPPED_RUN,
-            options=options,
         )
+        # In a sweep, that run is a sibling which this job must not continue.
+        tell_detail(f"to continue the run in {found[0]} with this job's arguments{run_with(options)}")

@@ -6,6 +6,7 @@ training loop, while a loop over folds that creates a new model in each iteratio
 
 from __future__ import annotations
 
+import functools
 import itertools
 import os
 import sys
@@ -45,7 +46,7 @@ from seamark._engine.save_schedule import FOR_AUTO_RESUME
 from seamark._engine.training_run import TrainingRun, explained
 from seamark._engine.trainings import has_trainings
 from seamark._state.loaders.passes import taking_passes
-from seamark._state.loaders.process_loaders import watch_loaders
+from seamark._state.loaders.process_loaders import AT_FIRST_PASS, watch_loaders
 from seamark._state.variables import scopes
 from seamark._torch import gpu
 from seamark._torch.hooks import BackwardHook
@@ -78,6 +79,7 @@ class Tracker:
         script: tuple[int, int] | None,
     ) -> None:
         watch_loaders()
+        AT_FIRST_PASS.append(functools.partial(found_trainings.expect_training, optimizers))
         self._run = run
         self._discovery, self._optimizers, self._backward_hook = Discovery(cold, sites), optimizers, backward_hook
         self._thread = script[1] if script and script[0] == os.getpid() else None

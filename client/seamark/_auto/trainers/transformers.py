@@ -10,6 +10,7 @@ import contextlib
 import functools
 import inspect
 import json
+import math
 import sys
 import time
 from collections import Counter
@@ -287,14 +288,8 @@ class TrainerLoop(TrainerCallback):  # type: ignore[misc]
             self._enter_inline_loop(self._inline)
         if self._saved is not None:
             self._earlier_seconds = self._saved["seconds"]
-            ranks = self._saved["ranks"]
-            if ranks not in (None, args.world_size) and not adapter.has_ended:
-                tell_user(
-                    f"the world size has changed from {ranks} to {args.world_size}. The Trainer keeps its step count "
-                    f"and stops at step {state.max_steps} at the latest, as after resume_from_checkpoint. So it may "
-                    "train on fewer or more samples than planned. To avoid that, keep the global batch size the same"
-                )
-            elif adapter.run.is_of_parent and args.max_steps < 0 and not adapter.has_ended:
+            has_same_ranks = self._saved["ranks"] in (None, args.world_size)
+            if has_same_ranks and adapter.run.is_of_parent and args.max_steps < 0 and not adapter.has_ended:
                 self._name_other_epochs(self._saved["epoch"], adapter.run.step)
             if trainer.is_deepspeed_enabled and trainer.deepspeed.zero_optimization_stage() == 3:
                 tell_user("total_flos will differ: with ZeRO 3, it counts the weights that happen to be gathered")
@@ -307,6 +302,19 @@ class TrainerLoop(TrainerCallback):  # type: ignore[misc]
                 self._load_ended()
             elif adapter.is_between_epochs:
                 self._load_finished_parent()
+
+    def _name_other_world(self, ranks: int | None, loader: Any, done: int) -> None:
+        """Warns if the world size has changed, and the step count no longer fits ``done`` batches of this epoch."""
+        args = self._trainer.args
+        accumulation = args.gradient_accumulation_steps
+        length = math.ceil((self._skipped + len(loader)) / accumulation) if self._has_length else 0
+        fits = self._epoch * length + math.ceil(done / accumulation) == self._adapter.run.step
+        if ranks not in (None, args.world_size) and not fits:
+            tell_user(
+                f"the world size has changed from {ranks} to {args.world_size}. The Trainer keeps its step count, and "
+                f"stops at step {self._trainer.state.max_steps} at the latest. So it may train on fewer or more "
+                "samples than planned. To avoid that, keep the global batch size the same"
+            )
 
     def _name_other_epochs(self, epoch: int, step: int) -> None:
         """Warns if the parent's epochs had another number of steps, so that the trainer stops elsewhere than meant."""
@@ -436,9 +444,10 @@ class TrainerLoop(TrainerCallback):  # type: ignore[misc]
 
     def _batches(self, loader: Any, first: Callable[[], None]) -> Iterator[Any]:
         first()
+        counted = self._adapter.position_in(loader)[1]
         if self._saved is not None:
             self._history.load(self._saved["history"], self._trainer.state.log_history)
-        counted = self._adapter.position_in(loader)[1]
+            self._name_other_world(self._saved["ranks"], loader, self._skipped + counted)
         batches, self._saved = self._adapter.epoch(loader, self._epoch), None
         if self._adapter.passed_batches != counted:
             tell_user(

@@ -239,8 +239,8 @@ def _after_repeat(history: History, case: Case, reports: Sequence[Findings]) -> 
             return Verdict(Outcome.GOOD, text, history)
     # The rank may have moved meanwhile.
     blamed = next((rank for rank, report in enumerate(reports) if case.host and report.host == case.host), None)
-    where = f"of {case.host}" if case.host else "of a host that is not known"
-    text = f"{case.what}, but not when it was computed again. That points to the hardware {where}"
+    where = f" of {case.host}" if case.host else ""
+    text = f"{case.what}, but not when it was computed again. The cause may be nondeterminism, or the hardware{where}"
     return Verdict(Outcome.HARDWARE, text, history, blamed)
 
 

@@ -25,7 +25,7 @@ from seamark._state.loaders.stored_positions import ByStep, StoredPositions
 from seamark._state.random_numbers import mixed_seed
 from seamark._state.schema import Position
 from seamark._torch.group import gather, of_rank, on_all_ranks
-from seamark._worker.connection.notices import tell_user
+from seamark._worker.connection.notices import tell_detail, tell_user
 from seamark._worker.host.host_memory import HostMemory
 
 log = logging.getLogger("seamark.live")
@@ -278,7 +278,7 @@ def fitted(position: Position, loader: Any, now: Division, call: str = "live.dat
     if before.in_turns and now.in_turns:
         if used >= len(loader.dataset):
             taken, repeated = len(loader), 0
-        result = f"{repeated or 'no'} samples are repeated, and none is left out"
+        result = f"{repeated} samples are repeated, and none is left out"
         found = counts._replace(taken=taken)
     else:
         if position.states and (dataset is None or isinstance(dataset, IterableDataset)):
@@ -295,5 +295,7 @@ def fitted(position: Position, loader: Any, now: Division, call: str = "live.dat
     epoch = "the interrupted pass" if call.startswith("the loop") else f"epoch {position.epoch}"
     if repeated or not (before.in_turns and now.in_turns):
         note_lost(f"the exact position in {epoch} of {call}")
-    tell_user(f"{change}: in {epoch} of {call}, {result}")
+        tell_user(f"{change}: in {epoch} of {call}, {result}")
+    else:
+        tell_detail(f"{change}: {epoch} of {call} continues with its next sample")
     return found

@@ -29,6 +29,8 @@ from seamark._torch import data_loader
 from seamark._torch.loader_sigterm import keep_workers_at_sigterm
 
 BRIEF_BYTES = 1 << 20
+AT_FIRST_PASS: list[Callable[[], None]] = []
+"""The functions to call once, when the next pass over any loader begins."""
 
 
 class SavedWorkers(NamedTuple):
@@ -137,6 +139,8 @@ def keep_workers(loader: Any) -> None:
 
 
 def _begin_pass(loader: Any, iterate: Callable[[Any], Any]) -> Any:
+    while AT_FIRST_PASS:
+        AT_FIRST_PASS.pop()()
     passes = taking_passes()
     if passes and (stand_ins := passes.in_place_of_pass(loader)) is not None:
         return stand_ins

@@ -25,8 +25,6 @@ from seamark._worker.connection.notices import tell_user
 
 log = logging.getLogger("seamark.live")
 
-LIKELY_CAUSE = "Probably the hosts don't share the directory, and the other parts are on a host of an earlier run"
-
 
 class MissingPart(RunRefused):
     """Aborts the job because checkpoint parts are lost.
@@ -99,10 +97,10 @@ class StateReader:
         latest = max([*(of_snapshots - begun), *([*self.left_out, *of_snapshots] if is_new_job else ())], default=0)
         if self._rank == 0 and latest > (first := newest.step if newest else 0):
             # A checkpoint is divided only if the hosts share its directory.
-            cause = "That" if self._is_shared or latest in begun else f"{LIKELY_CAUSE}, or that"
+            elsewhere = "" if self._is_shared or latest in begun else ", or it was made on hosts with separate disks"
             tell_user(
                 f"{self._directory.path} has only parts of step {latest}, so training starts at step {first}. "
-                f"{cause} save was cut off or damaged"
+                f"That save was cut off or damaged{elsewhere}"
             )
         if only is None and (own := self._parts[self._rank]) and self._parts.index(own) == self._rank:
             # If each part has its place before the first save, a missing one is lost, and not merely late.
@@ -211,8 +209,7 @@ class StateReader:
             return
         raise MissingPart(
             f"{disk.path} {problem}: make all directories shard-N available to the hosts of the job. To continue from "
-            "an older step, or from step 0, move the files of the later steps away. "
-            f"{LIKELY_CAUSE}"
+            "an older step, or from step 0, move the files of the later steps away"
         )
 
     def _read_own(

@@ -305,7 +305,7 @@ def run(
         connect = None if settings is None or common else _connector(settings)
         return RankOutput(RankLogs(own.name, Path(own.log_dir), connect, spools), shown)
 
-    earlier_states = EarlierStates(spec, is_launcher=settings is None)
+    earlier_states = EarlierStates(spec, is_launcher=settings is None, verbose=verbose)
 
     def follow(
         coordinator: DaemonClient, connect: Callable[[], DaemonClient], host: str = "", spools: LogSpools | None = None

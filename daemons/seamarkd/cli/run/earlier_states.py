@@ -73,9 +73,11 @@ class EarlierStates:
 
     Args:
         is_launcher: whether the job runs in this command. Otherwise its nodes may have other disks than this host.
+        verbose: also print the commands that continue a stopped run.
     """
 
-    def __init__(self, spec: JobSpec, *, is_launcher: bool) -> None:
+    def __init__(self, spec: JobSpec, *, is_launcher: bool, verbose: bool = False) -> None:
+        self._verbose = verbose
         self._spec = spec
         self._is_launcher = is_launcher
         self._findings = Findings()
@@ -120,7 +122,9 @@ class EarlierStates:
     def _print(self) -> None:
         if (stopped := self._findings.stopped) and not self.has_named_run:
             self.has_named_run = True
-            for line in lines_about(stopped, sys.argv, self._spec.argv):
+            lines = [*lines_about(stopped, sys.argv, self._spec.argv)]
+            # In a sweep, that run is a sibling which this job must not continue.
+            for line in lines if self._verbose else lines[:1]:
                 echo(line, err=True)
 
 
@@ -138,7 +142,10 @@ def read_directory(spec: JobSpec, *, has_same_disks: bool) -> Findings:
 
 
 def lines_about(stopped: StoppedRun, command: Sequence[str], argv: Sequence[str]) -> Iterator[str]:
-    """Yields the lines that name a stopped run. ``command`` is the command line, and ``argv`` that of the `JobSpec`."""
+    """Yields a note that names a stopped run, and then the details: the commands that continue it.
+
+    ``command`` is the command line, and ``argv`` that of the `JobSpec`.
+    """
     arguments = argv[1:]
     script_words = len(argv) - (argv[0] == PROGRAM)
     place = shown_path(stopped.directory)
@@ -151,13 +158,13 @@ def lines_about(stopped: StoppedRun, command: Sequence[str], argv: Sequence[str]
         original = command_line(words, script_words - len(arguments) + len(stopped.arguments))
     unless = ", unless its trainer has the same output directory" if stopped.is_in_output else ""
     yield (
-        f"note: the same script has an unfinished run at step {stopped.step} in {place}, {how}. This job begins a new "
-        f"run{unless}. To continue that one, stop this job, and use that run's command or --resume-from"
+        f"note: this job begins a new run{unless}. The same script has an unfinished run at step {stopped.step} in "
+        f"{place}, {how}"
     )
     if original:
-        yield f"  as it was: {original}"
+        yield f"  to continue it as it was: {original}"
     from_it = command_line(with_options(command, script_words, ["--resume-from", place]), script_words)
-    yield f"  with this job's arguments: {from_it or f'add --resume-from {shell_word(place)}'}"
+    yield f"  to continue it with this job's arguments: {from_it or f'add --resume-from {shell_word(place)}'}"
     if stopped.others:
         yield f"  older unfinished runs: {listed(map(shown_path, stopped.others))}"
 

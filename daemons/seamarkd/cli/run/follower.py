@@ -24,7 +24,9 @@ from seamark._base.shortening import listed, without_whole_list
 from seamark._base.timers import next_beat
 from seamark._protocol.codec import ProtocolError
 from seamark._protocol.messages import (
+    INTERRUPTED_BY_USER,
     IS_OTHERWISE_BUSY,
+    NOT_PROTECTED,
     SILENT_HOST,
     CoordinatorStatus,
     EarlierJob,
@@ -252,7 +254,13 @@ class Follower:
     def _find_job(self) -> JobStatus:
         status = self._coordinator.ask(partial(FollowJob, job=self._job), JobStatus, ANSWER_TIMEOUT)
         self._prepare_output()
+        self._skip_earlier_notes(status)
         return status
+
+    def _skip_earlier_notes(self, status: JobStatus) -> None:
+        """Leaves the notes from before this command's start to ``seamark why``, because they may no longer be true."""
+        lasting = {note.text for note in status.coded_notes if note.code == NOT_PROTECTED}
+        self._notes.printed.update(text for text in status.notes if text not in lasting)
 
     def _prepare_output(self) -> None:
         if self._output is not None:
@@ -308,8 +316,10 @@ class Follower:
         heard_at = time.monotonic()
         ask_at = next_beat(heard_at, FOLLOW_INTERVAL)
         while status.state not in ENDED and not self._signals.left_at:
-            silent = time.monotonic() - heard_at > ANSWER_TIMEOUT
-            self._show(without_coordinator(status) if silent else status)
+            if silence := self._describe_silence(status, time.monotonic() - heard_at):
+                self._show(replace(status, sentence=silence, activity=IS_OTHERWISE_BUSY, saving=None))
+            else:
+                self._show(status)
             self._before_waiting(time.monotonic() - heard_at)
             wake_at = min(ask_at, self._verdicts.due_at, self._notes.due_at)
             message = self._coordinator.receive(wake_at - time.monotonic(), self._signal_fd)
@@ -341,6 +351,11 @@ class Follower:
             for note in notes:
                 self._print(note)
         return status
+
+    def _describe_silence(self, status: JobStatus, seconds: float) -> str:
+        """Says what it means that the coordinator has been silent for ``seconds``; empty if that is still normal."""
+        ranks = "; the running ranks continue without it" if status.alive else ""
+        return f"the coordinator does not answer{ranks}" if seconds > ANSWER_TIMEOUT else ""
 
     def _before_waiting(self, silence: float) -> None:
         """Lets a subclass stop following with an exception. The coordinator has been silent for ``silence`` seconds."""
@@ -423,7 +438,10 @@ class Follower:
     def _show_restart(self, status: JobStatus) -> None:
         """Prints why all workers were restarted, unless an earlier permanent line already gave the reason."""
         before, self._generation = self._generation, status.generation
-        if before is not None and status.generation > before and status.restarted_because not in self._restart_line:
+        # A job that has lost a node may wait for another one before it starts.
+        has_stopped = before is not None and (status.generation > before or status.state == "PENDING")
+        if has_stopped and status.restarted_because not in self._restart_line:
+            self._restart_line = status.restarted_because
             self._print(of_job(status, status.restarted_because))
         if status.generation != before:
             self._restart_line = ""
@@ -516,7 +534,9 @@ class Follower:
         total = sum(dataset.total for dataset in status.datasets)
         if self._continue_hint and 0 < done < total:
             self._print(f"{done} of {total} shards are done: {self._continue_hint} continues with the others")
-        for text in advice_lines(status, self._command, is_watcher=not self._command):
+        # After a signal of a scheduler, the cluster may end too.
+        can_resubmit = not self._command or (status.end_code == INTERRUPTED_BY_USER and not self._is_launcher)
+        for text in advice_lines(status, None if can_resubmit else self._command):
             self._print(text)
         return code
 
@@ -540,9 +560,3 @@ def _live_line(console: Console) -> Live:
     from rich.live import Live
 
     return Live(console=console, auto_refresh=False, transient=True)
-
-
-def without_coordinator(status: JobStatus) -> JobStatus:
-    """Returns the last known status, changed to say that the coordinator is not responding."""
-    ranks = "; the running ranks continue without it" if status.alive else ""
-    return replace(status, sentence=f"the coordinator does not answer{ranks}", activity=IS_OTHERWISE_BUSY, saving=None)

@@ -97,24 +97,23 @@ def what_is_saved(status: JobStatus, *, terminated: bool = False, says_if_none_i
     return "; ".join(clauses)
 
 
-def advice_lines(status: JobStatus, command: Command | None, *, is_watcher: bool = False) -> list[str]:
+def advice_lines(status: JobStatus, command: Command | None) -> list[str]:
     """Returns the lines that say how an ended job goes on.
 
     Args:
         status: the job's last status.
-        command: None if another command has submitted the job.
-        is_watcher: whether the job is one of a standing cluster, which can submit it again.
+        command: the one to run again; None if the job's standing cluster submits it again.
     """
     lines = []
     for note in status.last_lines:
         if note.code in (messages.RESUME, messages.RESUME_IF_LOADED):
-            lines += _how_to_resume(status, note, command, is_watcher=is_watcher)
+            lines += _how_to_resume(status, note, command)
         elif note.text and (note.code or note.options):
             lines += [note.text, *suggestion(note, command)]
     return lines
 
 
-def _how_to_resume(status: JobStatus, note: Note, command: Command | None, *, is_watcher: bool) -> list[str]:
+def _how_to_resume(status: JobStatus, note: Note, command: Command | None) -> list[str]:
     # A job with shards has a hint of its own, which may have further options.
     if status.datasets or status.end_code in ENDS_AGAIN:
         return []
@@ -124,9 +123,7 @@ def _how_to_resume(status: JobStatus, note: Note, command: Command | None, *, is
         advice += " once the cause is fixed"
     if note.code == messages.RESUME_IF_LOADED:
         advice += ", if the script loads that state"
-    line = command.line_without_flags(left_out) if command else ""
-    if is_watcher:
-        line = seamark_command("resume", status.job)
+    line = command.line_without_flags(left_out) if command else seamark_command("resume", status.job)
     return [
         f"{advice}, run: {line}" if line and HIDDEN not in line else f"{advice}, run the job's command again",
         *(f"leave out {flag}, which would delete that state" for flag in left_out),

@@ -33,6 +33,8 @@ if TYPE_CHECKING:
 
 LOOK_EVERY = 0.5
 """Seconds between two looks for the successor of a master that has left."""
+SILENT_AFTER = FOLLOW_INTERVAL + 1.0
+"""Seconds without a message after which the master counts as silent."""
 REPLACED = "seamark: the master was replaced. This host joins the new one"
 
 
@@ -210,9 +212,10 @@ class JoinedFollower(Follower):
     def _is_successor(self, found: Master | str) -> bool:
         return isinstance(found, Master) and found.incarnation != self._host.incarnation
 
-    def _skip_earlier_notes(self, status: JobStatus) -> None:
-        """Leaves the notes from before this host has joined to the master's terminal: they may no longer be true."""
-        self._notes.printed.update(status.notes)
+    def _describe_silence(self, status: JobStatus, seconds: float) -> str:
+        if seconds <= SILENT_AFTER:
+            return ""
+        return f"the master does not answer; this host waits up to {self._master_timeout():g} s for it or a new one"
 
     def _show(self, status: JobStatus) -> None:
         self._has_snapshots = status.tracked
@@ -233,7 +236,7 @@ class JoinedFollower(Follower):
 
     def _before_waiting(self, silence: float) -> None:
         self._copy.heard(silence)
-        is_silent = silence > FOLLOW_INTERVAL + 1.0
+        is_silent = silence > SILENT_AFTER
         if self._agent.refusal:
             raise NameTaken
         self._follow_master(is_gone=is_silent or self._is_master_preempted)

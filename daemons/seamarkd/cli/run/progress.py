@@ -14,6 +14,7 @@ from seamark._protocol.messages import (
     DETAIL,
     DIFFERS,
     FELL_BACK,
+    IS_OTHERWISE_BUSY,
     IS_RUNNING,
     IS_SAVING,
     OF_ONE_RANK,
@@ -35,8 +36,8 @@ SLOW = 120.0
 """Seconds after which a routine phase, such as the imports, is printed although nothing has failed."""
 MAX_REQUESTS = 5
 """The max number of requests for one restart's cost. Some scripts never report it, and the reply can be large."""
-SLOW_SAVE = 5.0
-"""Seconds after which an emergency checkpoint is printed."""
+BRIEF = 5.0
+"""Seconds after which an emergency checkpoint, or a wait for nodes, is printed."""
 VERDICT_WAIT = 600.0
 """Seconds for which the line of a resume waits for its verdict, which needs the repeated steps."""
 DIFFERENCE_WAIT = 3.0
@@ -66,14 +67,21 @@ class Events:
             has_waited = self._is_interrupted and status.incidents == self._incidents
             self._is_interrupted, self._incidents = False, status.incidents
             return "is running" if has_waited else ""
-        patience = SLOW_SAVE if status.activity == IS_SAVING else SLOW if status.activity in ROUTINE else 0.0
-        if self._is_printed or now - self._since < patience:
+        if self._is_printed or now - self._since < _patience_with(status):
             return ""
         self._is_printed = True
         self._is_interrupted |= status.activity not in ROUTINE
         if status.activity != IS_SAVING:
             self._event = state
         return activity(status)
+
+
+def _patience_with(status: JobStatus) -> float:
+    """Returns the seconds for which an activity must last to be printed."""
+    if status.activity in ROUTINE:
+        return SLOW
+    awaits_nodes = status.state == "PENDING" and status.activity == IS_OTHERWISE_BUSY
+    return BRIEF if awaits_nodes or status.activity == IS_SAVING else 0.0
 
 
 class Returns:

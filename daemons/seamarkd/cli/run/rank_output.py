@@ -1,7 +1,7 @@
 """Prints the ranks' output while ``seamark run`` follows their job, byte for byte as torchrun would.
 
-Repeated tracebacks are shortened, and ``BadStep`` tracebacks are omitted. A background thread reads the logs, so a slow
-consumer of the output delays neither the ranks nor the daemons.
+Repeated tracebacks are shortened, and those of ``BadStep`` and of a lost peer are omitted. A background thread reads
+the logs, so a slow consumer of the output delays neither the ranks nor the daemons.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from contextlib import closing, suppress
 from typing import NamedTuple
 
 from seamark._base.shortening import NOTE_IN_LOG
+from seamark._failures.kinds import PEER_IS_GONE
 from seamark._protocol.messages import JobStatus
 from seamarkd.agent.host.log_reading import Piece
 from seamarkd.cli.rank_logs import Log, RankLogs
@@ -32,6 +33,11 @@ FREED_SEMAPHORES = re.compile(
     rb"/[^\s:]*/resource_tracker\.py:\d+: .* \d+ leaked semaphore objects .*\n(?:  warnings\.warn\(.*\n)?"
 )
 """Matches Python's warning that it has freed the semaphores of a killed process. A restart or a stop causes it."""
+LOST_STORE = re.compile(
+    rb"(?:\[rank\d+\]:)?\[W[^\]\n]* TCPStore\.cpp:\d+\] \[c10d\] \w+ failed on .*\n"
+    rb"Exception raised from .*\n(?:frame #\d+: .*\n|<omitting python frames>\n)+\n?"
+)
+"""Matches torch's C++ backtrace for a thread that waits in a store whose host has ended, as Seamark's threads do."""
 POLL = 0.1
 POLL_PER_LOG = 0.002
 """Seconds added to the polling interval for each log file."""
@@ -86,8 +92,7 @@ class Tracebacks:
                 continue
             if found["error"] is None:
                 end = found.start()
-            elif OF_THE_RANK.sub(b"", found["error"]).startswith(BAD_STEP.encode()):
-                # BadStep only triggers a rollback, which the job's status line already reports.
+            elif self._is_only_consequence(found["error"]):
                 parts.append(text[done : found.start()])
                 done = found.end()
             else:
@@ -103,6 +108,11 @@ class Tracebacks:
                 if calls in self._errors or len(self._errors) < TRACEBACKS_KEPT:
                     self._errors[calls] = error.decode(errors="replace")
         return b"".join([*parts, text[done:end]]), text[end:]
+
+    def _is_only_consequence(self, line: bytes) -> bool:
+        """Whether an exception only triggers a rollback or follows the end of a peer. The job's own line says that."""
+        error = OF_THE_RANK.sub(b"", line).decode(errors="replace")
+        return error.startswith(BAD_STEP) or bool(PEER_IS_GONE.search(error))
 
     def _is_shared(self, traceback: bytes, rank: int, now: float) -> bool:
         """Records an exception, and returns whether it belongs to the one that was printed last."""
@@ -214,6 +224,8 @@ class RankOutput:
                 writer, text = (stream, log.rank, prefix), NOTE.sub(b"", piece.data[begin:end])
                 if b"leaked semaphore" in text:
                     text = FREED_SEMAPHORES.sub(b"", text)
+                if b"TCPStore.cpp" in text:
+                    text = LOST_STORE.sub(b"", text)
                 if self._lines[stream] is self.screen:
                     text = self._held.get(writer, b"") + text
                     text, self._held[writer] = self.tracebacks.split(text, log.rank, time.monotonic())

@@ -86,7 +86,7 @@ def environment_for(
 
 
 def _wait_for_stop(job: str, coordinator: DaemonClient) -> None:
-    """Waits while the job saves and stops, because ``seamark cancel`` returns before that."""
+    """Waits while the job saves and stops, because ``seamark cancel`` may return before that."""
 
     def is_stopping() -> bool:
         return coordinator.ask(partial(FollowJob, job=job), JobStatus, ANSWER_TIMEOUT).state == "STOPPING"

@@ -65,7 +65,7 @@ def show_decisions(console: Console, target: Target, decisions: list[ShardDecisi
 def show_notes(console: Console, notes: list[str]) -> None:
     """Prints the ranks' warnings in full, including lists that were truncated in the job's terminal output."""
     if notes:
-        console.print()
+        console.print("\nthe job's notes, oldest first. Each was true when it was printed:", soft_wrap=True)
     for note in notes:
         console.print(Text(printable("note: " + note.replace(WHOLE_LIST, ". All of them: "))), soft_wrap=True)
 

@@ -15,6 +15,7 @@ from seamark._protocol.messages import CoordinatorStatus, JobStatus, StatusReque
 from seamarkd.agent.host.leftovers import without_agents
 from seamarkd.cli.checks.config_mismatch import unix_addresses
 from seamarkd.cli.options import config_option
+from seamarkd.cli.records import Source, stored_jobs
 from seamarkd.cli.sender import sender
 from seamarkd.cli.suite.installation import forget
 from seamarkd.cli.suite.programs import (
@@ -36,6 +37,8 @@ from seamarkd.common.jobs import ENDED
 from seamarkd.config.addresses import connectable
 from seamarkd.config.loading import load
 from seamarkd.config.settings import Settings, SettingsError
+from seamarkd.coordinator.model.training.saves import newest_saved
+from seamarkd.errors import StateError
 from seamarkd.exit_codes import CONFIGURATION, UNREACHABLE
 from seamarkd.remote.client import ANSWER_TIMEOUT, DaemonClient
 from seamarkd.remote.errors import CommandError, RefusedError, UnreachableError
@@ -77,7 +80,7 @@ def down(keep_jobs: bool, no_save: bool, forgets: bool, config: Path | None) -> 
                 with contextlib.suppress(UnreachableError):  # the jobs end with the agent
                     _stop_all(settings, no_save=no_save)
             elif coordinators and len(each_address(settings.coordinator.address)) == 1:
-                _suspend_jobs(supervisor, coordinators[0])
+                _suspend_jobs(supervisor, coordinators[0], settings)
             pid = supervisor.shut_down_and_wait(DOWN_TIMEOUT)
             result = f"stopped: supervisord, pid {pid}, and its programs"
         except NotRunningError:
@@ -96,7 +99,7 @@ def down(keep_jobs: bool, no_save: bool, forgets: bool, config: Path | None) -> 
     return 0
 
 
-def _suspend_jobs(supervisor: Supervisor, coordinator: Program) -> None:
+def _suspend_jobs(supervisor: Supervisor, coordinator: Program, settings: Settings) -> None:
     """Stops the only head's coordinator, which makes the ranks on all hosts save at once.
 
     supervisord would stop this host's agent first, and the coordinator would restart its jobs on the other hosts.
@@ -104,6 +107,17 @@ def _suspend_jobs(supervisor: Supervisor, coordinator: Program) -> None:
     # The coordinator may have ended. Without supervisord's socket, the jobs save when their agents stop.
     with contextlib.suppress(SupervisorRefusedError, SocketRemovedError):
         supervisor.stop(coordinator)
+        _name_saved_steps(settings)
+
+
+def _name_saved_steps(settings: Settings) -> None:
+    """Prints what the jobs of a stopped coordinator have saved, if its database can be read."""
+    source = Source(settings.state_directory / "coordinator.db", url=settings.coordinator.database)
+    with contextlib.suppress(OSError, RefusedError, SettingsError, StateError):
+        for record in stored_jobs(source):
+            if record.state not in ENDED:
+                saved = newest_saved(record.disks, 0).text
+                echo("; ".join(filter(None, (f"job {record.spec.name} continues after the next seamark up", saved))))
 
 
 def _end_jobs(settings: Settings, coordinator: Program, *, no_save: bool) -> None:

@@ -13,7 +13,7 @@ from collections.abc import Collection
 
 from seamark._base.shortening import listed
 from seamark._protocol import cause_codes
-from seamark._protocol.messages import Cause, Failure, Slot
+from seamark._protocol.messages import IS_STOPPING, Cause, Failure, Slot
 from seamarkd.common.detectors import IS_GONE, MISSED_HEARTBEATS, UNKNOWN
 from seamarkd.coordinator.handlers.failures import Failures
 from seamarkd.coordinator.handlers.lifecycle import Lifecycle
@@ -115,8 +115,9 @@ class SilentHosts:
         # The failure that has ended the wait may be a consequence of the silence, such as the timeout of a collective.
         meanwhile = f"while {'node' if len(nodes) == 1 else 'nodes'} {listed(nodes)} did not answer"
         if job.state == "RESTARTING":
-            job.restart.reason = f"{meanwhile}, {job.texts.sentence}"
-            job.texts.say(job.restart.reason)
+            job.restart.reason = f"{meanwhile}, {job.restart.reason}"
+            if job.texts.activity != IS_STOPPING:
+                job.texts.say(job.restart.reason)
         elif job.state == "STOPPING" and job.ending.outcome == "FAILED":
             job.ending.result = f"{meanwhile}, {job.ending.result}"
         effects = [effect for node in nodes for effect in self._failures.node_lost(now, job, node)]

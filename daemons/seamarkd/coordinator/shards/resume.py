@@ -159,13 +159,13 @@ def first_run(copies: str) -> str:
 
 
 def not_resumed(earlier: PreviousRun, resume: Resume, *, independent: bool) -> str:
-    """Tells the user that nothing of the previous run is resumed, and why."""
+    """Tells the user that no shards of the previous run are resumed, and why; empty if shards play no part."""
     state = earlier.state
     if not earlier.datasets and resumes_all(state, resume, independent=independent):
         return f"the previous run of this name ({state.lower()}) had started no shards, so there are none to resume"
     if not earlier.datasets:
         # A training run resumes from its checkpoint directory, regardless of the job's name.
-        return f"this run replaces the previous one of its name ({state.lower()}) in seamark status and seamark why"
+        return ""
     return (
         f"the previous run of this name ({state.lower()}) is forgotten, with its incidents and the records of "
         "its shards: this one begins with nothing done; another --name keeps them, and --resume continues from them"

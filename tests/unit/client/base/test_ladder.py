@@ -82,8 +82,8 @@ def test_the_cause_of_a_fall_is_the_strongest_evidence(facts, cause):
     ("obstacle", "seconds", "words"),
     [
         (certain(ANCHOR), LONG, "snapshots lack a queue, so a failure would repeat the epoch"),
-        (certain(REPLAY), 0, "so a failure would repeat the run from its start. After an hour"),
-        (certain(REPLAY), LONG, "so a failure would leave the resume to the script"),
+        (certain(REPLAY), 0, "so a failure would repeat the run from its start, and after an hour"),
+        (certain(REPLAY), LONG, "so after a failure, the job stops or needs the script's own"),
         (suspected(REPLAY), 0, "may lack a thread, so a failure in the first hour"),
         (suspected(REPLAY), LONG, "so if a resume differs"),
     ],

@@ -25,7 +25,9 @@ from seamark._protocol.messages import (
     NodeHello,
     RankJoin,
     Refused,
+    SubmitJob,
 )
+from support.coordinator_bench import spec
 
 LONG = (0, 1, 200, 201, 4_097, 16_384, 16_385, 65_537)
 TEXTS = st.builds(
@@ -118,6 +120,11 @@ def test_truncated_text_says_how_much_is_missing() -> None:
 def test_an_oversized_field_is_refused_with_its_limit(message: Message, sentence: str) -> None:
     with pytest.raises(UnsendableError, match=sentence):
         encode(message)
+
+
+def test_a_list_that_a_peer_would_not_even_unpack_is_named_too() -> None:
+    with pytest.raises(UnsendableError, match="argv may have 200,000 items at most"):
+        encode(SubmitJob(1, spec(argv=["a"] * 200_001), "id"))
 
 
 def test_a_thousand_jobs_that_ended_with_long_errors_fit_into_one_answer() -> None:

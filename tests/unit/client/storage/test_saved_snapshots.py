@@ -95,7 +95,7 @@ def test_other_hosts_are_not_suspected_if_the_directory_is_shared(train, tmp_pat
         monkeypatch.setattr(OpenTraining, "is_seen_by_several_hosts", True)
     assert train()[0] == 3
     assert "save was cut off or damaged" in caplog.text
-    assert ("don't share the directory" in caplog.text) is not is_shared
+    assert ("hosts with separate disks" in caplog.text) is not is_shared
 
 
 def test_a_directory_that_another_job_has_taken_is_left_alone(train, tmp_path, caplog):

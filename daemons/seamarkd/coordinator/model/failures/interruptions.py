@@ -5,11 +5,14 @@ It becomes an incident if the lighthouse has published no failure: because nothi
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from msgspec.structs import replace
 
 from seamark._protocol import cause_codes
 from seamark._protocol.messages import RANKS, Cause, Failure, FailureEvent, WorkerExited
 from seamarkd.common.detectors import COORDINATOR, MISSED_HEARTBEATS, UNKNOWN, follows_from_peer
+from seamarkd.common.jobs import first_line
 from seamarkd.common.worker_exits import exit_cause
 from seamarkd.coordinator.model.failures.incidents import RECENT
 from seamarkd.coordinator.model.jobs.job import Job
@@ -49,6 +52,15 @@ def root_cause(now: float, job: Job, first: Failure) -> Failure:
         if one.status and one.member in nodes and not (one.ordered or one.replacement or one.drains or one.discarded)
     )
     return next((failure for failure in failures if not follows_from_peer(failure.cause)), first)
+
+
+def reason_to_restart(failures: Iterable[Failure]) -> str:
+    """Words a restart after the first failure that is more than the report of a lost peer; empty if there is none."""
+    first = next((failure for failure in failures if not follows_from_peer(failure.cause)), None)
+    if first is None:
+        return ""
+    subject = f"rank {first.rank} " if first.cause.kind in ("exit", "signal") else ""
+    return f"{subject}{first_line(first.cause.text)}; all workers are restarted"
 
 
 def causes_in_process(now: float, job: Job) -> list[Failure]:
