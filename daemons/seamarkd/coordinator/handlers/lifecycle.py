@@ -41,7 +41,7 @@ from seamark._protocol.messages import (
     StoreReady,
     WorkersStopped,
 )
-from seamarkd.common.detectors import follows_from_peer, hangs_with_its_job
+from seamarkd.common.detectors import hangs_with_its_job
 from seamarkd.common.hardware_signs import UNCHECKED
 from seamarkd.common.jobs import ENDED
 from seamarkd.common.worker_exits import LONGEST_GRACE, TIME_TO_FINISH_FILES, longest_stop
@@ -58,6 +58,7 @@ from seamarkd.coordinator.model.failures.interruptions import (
     FORGOTTEN,
     as_event,
     cause_of_restart,
+    lacks_reason,
     of_whole_job,
     reason_to_restart,
     root_cause,
@@ -378,8 +379,7 @@ class Lifecycle:
             worked = job.steps.last_at > began or now - began >= SHORT_LIFE
             job.restart.failed_starts = 0 if worked else job.restart.failed_starts + 1
         job.restart.reason = sentence
-        # The cause of an error that only reports a lost peer is known when all workers have stopped.
-        if is_quiet or follows_from_peer(job.restart.interruption.cause):
+        if is_quiet or lacks_reason(job):
             job.texts.begin(IS_STOPPING)
         else:
             job.texts.say(sentence)
@@ -582,8 +582,8 @@ class Lifecycle:
 
         Returns False if the incident was already closed.
         """
-        first = job.restart.interruption
-        cause = root_cause(now, job, first) if first is not None else None
+        needs_reason = lacks_reason(job)
+        cause = root_cause(now, job, job.restart.interruption) if job.restart.interruption is not None else None
         job.restart.interruption, incidents = None, job.incidents
         if cause is not None:
             incidents.reopen()
@@ -597,7 +597,7 @@ class Lifecycle:
             # The failure of a rank may be part of an earlier incident, which a quorum has answered.
             why = job.restart.reason if cause is not None else ""
             self._add_failure(now, job, of_whole_job(now, job, why or FORGOTTEN))
-        if incidents.is_open and first is not None and follows_from_peer(first.cause):
+        if incidents.is_open and needs_reason:
             job.restart.reason = reason_to_restart(incidents.incidents[-1].failures) or job.restart.reason
         if incidents.is_open and any(
             one.cause.kind in ("node", "joined", "restart") for one in incidents.incidents[-1].failures

@@ -11,7 +11,14 @@ from msgspec.structs import replace
 
 from seamark._protocol import cause_codes
 from seamark._protocol.messages import RANKS, Cause, Failure, FailureEvent, WorkerExited
-from seamarkd.common.detectors import COORDINATOR, MISSED_HEARTBEATS, UNKNOWN, follows_from_peer
+from seamarkd.common.detectors import (
+    COORDINATOR,
+    MISSED_HEARTBEATS,
+    UNKNOWN,
+    bad_step_in,
+    follows_from_peer,
+    is_bad_step,
+)
 from seamarkd.common.jobs import first_line
 from seamarkd.common.worker_exits import exit_cause
 from seamarkd.coordinator.model.failures.incidents import RECENT
@@ -54,13 +61,23 @@ def root_cause(now: float, job: Job, first: Failure) -> Failure:
     return next((failure for failure in failures if not follows_from_peer(failure.cause)), first)
 
 
+def lacks_reason(job: Job) -> bool:
+    """Whether the job restarts after an error that only reports a lost peer. The stop will show the real cause."""
+    first = job.restart.interruption
+    return first is not None and follows_from_peer(first.cause) and job.restart.after_fault and not is_in_drill(job)
+
+
 def reason_to_restart(failures: Iterable[Failure]) -> str:
     """Words a restart after the first failure that is more than the report of a lost peer; empty if there is none."""
     first = next((failure for failure in failures if not follows_from_peer(failure.cause)), None)
     if first is None:
         return ""
-    subject = f"rank {first.rank} " if first.cause.kind in ("exit", "signal") else ""
-    return f"{subject}{first_line(first.cause.text)}; all workers are restarted"
+    why = first_line(first.cause.text)
+    if is_bad_step(first.cause):
+        why = f"a bad step: {bad_step_in(why)}"
+    elif first.rank >= 0 and first.cause.kind != "node":
+        why = f"rank {first.rank} {why}"
+    return f"{why}; all workers are restarted"
 
 
 def causes_in_process(now: float, job: Job) -> list[Failure]:
