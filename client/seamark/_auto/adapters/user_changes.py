@@ -135,16 +135,27 @@ def name_other_steps(
     unfit = _unfit_schedule(state, saved, step, before, now)
     meter = state.step_meter
     former = meter.latest
-    is_compared = (is_edited or bool(unfit)) and before.ranks == now.ranks
+    has_same_ranks = before.ranks == now.ranks
+    is_compared = bool(unfit) or (is_edited and has_same_ranks)
 
     def compare(present: StepSize | None) -> None:
-        for text in about_step_size(former, present, meter.first, unfit, now.ranks):
-            tell_user(text)
+        if has_same_ranks:
+            for text in about_step_size(former, present, meter.first, unfit, now.ranks):
+                tell_user(text)
+        elif unfit and not (former and present and _is_same_globally(former, before.ranks, present, now.ranks)):
+            tell_user(unfit)
 
     if former and is_compared:
         meter.when_known(compare)
     else:
         compare(None)
+
+
+def _is_same_globally(former: StepSize, former_ranks: int, present: StepSize, ranks: int) -> bool:
+    """Whether a step on another number of ranks has as many samples, and as many steps of the LR schedule."""
+    former_samples = former.comparable_to(present).samples * former_ranks
+    samples = present.comparable_to(former).samples * ranks
+    return former_samples == samples and former.schedule_steps == present.schedule_steps
 
 
 def about_step_size(

@@ -20,7 +20,7 @@ from seamark._state.known_losses import note_lost
 from seamark._state.loaders.batches import Batches
 from seamark._state.loaders.process_loaders import expect_workers, running_workers, watch_loaders
 from seamark._state.loaders.resizing import RESIZING
-from seamark._state.loaders.samples import BatchForm, batch_size_of, resized
+from seamark._state.loaders.samples import BatchForm, batch_size_of, is_dealt_by_accelerate, resized
 from seamark._state.loaders.stored_positions import ByStep, StoredPositions
 from seamark._state.random_numbers import mixed_seed
 from seamark._state.schema import Position
@@ -275,7 +275,8 @@ def fitted(position: Position, loader: Any, now: Division, call: str = "live.dat
     used = position.taken * before.samples
     taken, repeated = divmod(used, now.samples)
     counts = _counts(position)._replace(counters=position.counters)
-    if before.in_turns and now.in_turns:
+    in_turns = (before.in_turns and now.in_turns) or is_dealt_by_accelerate(loader)
+    if in_turns:
         if used >= len(loader.dataset):
             taken, repeated = len(loader), 0
         result = f"{repeated} samples are repeated, and none is left out"
@@ -293,7 +294,7 @@ def fitted(position: Position, loader: Any, now: Division, call: str = "live.dat
         change = "the batch size or the sampler has changed"
     # A custom loop does not know which epoch it is.
     epoch = "the interrupted pass" if call.startswith("the loop") else f"epoch {position.epoch}"
-    if repeated or not (before.in_turns and now.in_turns):
+    if repeated or not in_turns:
         note_lost(f"the exact position in {epoch} of {call}")
         tell_user(f"{change}: in {epoch} of {call}, {result}")
     else:

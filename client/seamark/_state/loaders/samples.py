@@ -86,6 +86,15 @@ def _batch_sampler_of(loader: object) -> object:
     return batches
 
 
+def is_dealt_by_accelerate(loader: object) -> bool:
+    """Whether Accelerate deals whole batches to the ranks in turn, from an order that is the same on any number."""
+    batches = _batch_sampler_of(loader)
+    if type(loader).__name__ != "DataLoaderShard" or type(batches) is not BatchSampler:
+        return False
+    is_split = getattr(getattr(loader, "batch_sampler", None), "split_batches", False)
+    return not is_split and type(batches.sampler).__name__ in ("SeedableRandomSampler", "SequentialSampler")
+
+
 def rescaled(batches: int, size_before: int | None, size_now: int | None) -> int:
     """Returns how many whole batches of the present size fit into ``batches`` of the former one, if both are known."""
     return batches * size_before // size_now if size_before and size_now else batches
