@@ -1,6 +1,7 @@
 """Small random data sets and model configurations, so that no training downloads anything."""
 
 import json
+import subprocess
 import zipfile
 from pathlib import Path
 
@@ -152,3 +153,17 @@ def speech(data: Path) -> None:
         write(data / part / "shape", "".join(f"{name} {length}\n" for name, length in lengths.items()))
         for name, length in lengths.items():
             soundfile.write(data / part / f"{name}.wav", chance.uniform(-0.5, 0.5, length), 16000)
+
+
+def shards(data: Path) -> None:
+    """Images with captions as a WebDataset, which is prepared for Energon."""
+    from webdataset import ShardWriter
+
+    chance = np.random.default_rng(0)
+    (data / "shards").mkdir(exist_ok=True)
+    with ShardWriter(f"{data}/shards/%d.tar", maxcount=40) as writer:
+        for number, caption in enumerate(sentences(200)):
+            writer.write({"__key__": str(number), "png": chance.integers(0, 255, (8, 8, 3), np.uint8), "txt": caption})
+    options = ["--non-interactive", "--num-workers=1", "--split-ratio=4,1,0", "--sample-type=CaptioningSample"]
+    fields = json.dumps({"image": "png", "caption": "txt"})
+    subprocess.run(["energon", "prepare", data / "shards", *options, "--field-map", fields], check=True)

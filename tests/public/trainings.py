@@ -111,6 +111,7 @@ def crowded(requirements, words, *more, **options) -> Training:
 
 
 TRAININGS = {
+    "energon": with_lost_host("megatron-energon==8.0.0", PROGRAMS / "with_energon.py", inputs.shards),
     "lerobot": crowded("lerobot[pusht]==0.4.4", LEROBOT, inputs.episodes),
     "espnet": crowded(
         "espnet==202511 torch==2.12.1 torchaudio==2.11.0 typeguard==4.4.4 matplotlib", ESPNET, inputs.speech, "exp"
