@@ -69,7 +69,8 @@ def cancel(job: str, reason: str, no_save: bool, config: Path | None) -> int:
         status = ask_coordinator(config, partial(FollowJob, job=job), JobStatus)
     echo("; ".join(filter(None, (f"job {job}: {status.state.lower()}", what_is_saved(status)))))
     if status.state == "STOPPING":
-        echo(f"to see which step it saves and how to resume, run: seamark run --attach {shell_word(job)}")
+        echo(f"to see which step it saves, run: seamark run --attach {shell_word(job)}")
+        echo(f"to resume, run: {seamark_command('resume', job)}")
     for line in advice_lines(status, None):
         echo(line)
     return 0

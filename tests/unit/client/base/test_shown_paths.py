@@ -9,8 +9,10 @@ import pytest
 from seamark._base.environment import JOB_DIRECTORY
 from seamark._base.shown_paths import shown_path
 
+FAR = ["../../../../far", "/usr"]
 
-@pytest.mark.parametrize("path", ["log.gz", "../b/log.gz", "../../_seamark", "../../../beside", "/usr"])
+
+@pytest.mark.parametrize("path", ["log.gz", "../b/log.gz", "../../_seamark", "../../../beside", *FAR])
 def test_a_path_opens_from_the_jobs_directory_after_the_script_has_left_it(path, tmp_path, monkeypatch):
     start = tmp_path / "project"
     (start / "runs/a").mkdir(parents=True)
@@ -18,7 +20,7 @@ def test_a_path_opens_from_the_jobs_directory_after_the_script_has_left_it(path,
     monkeypatch.chdir(start / "runs/a")
     shown = shown_path(path)
     assert os.path.normpath(start / shown) == os.path.abspath(path)
-    assert os.path.isabs(shown) == (path == "/usr")
+    assert os.path.isabs(shown) == (path in FAR)
 
 
 def test_a_url_stays_and_a_process_outside_of_a_job_uses_its_own_directory(tmp_path, monkeypatch):

@@ -15,6 +15,7 @@ from torchdata.stateful_dataloader import StatefulDataLoader
 from seamark._auto.adapters.user_changes import about_step_size
 from seamark._state.known_losses import forget_losses, known_losses
 from seamark._state.loaders.batches import Batches, Epoch
+from seamark._state.loaders.positions import Division, fitted
 from seamark._state.loaders.process_loaders import expect_workers, running_workers, watch_loaders
 from seamark._state.loaders.resizing import RESIZING
 from seamark._state.loaders.samples import BATCHING
@@ -205,6 +206,27 @@ def test_the_loaders_of_track_and_of_trainers(kind: type, told) -> None:
     again = Batches(loader, unpacked_position(packed_position(endless), loader, repeats=0, call="it"), None, 0)
     assert samples(itertools.islice(again, 60)) == samples(itertools.islice(endless, 30))
     assert all(NEXT_SAMPLE in text for text in told)
+
+
+def test_a_loader_of_accelerate_continues_with_the_next_sample_on_fewer_ranks(told) -> None:
+    data_loader = pytest.importorskip("accelerate.data_loader")
+
+    def shard(rank: int, ranks: int) -> Any:
+        loader = DataLoader(range(48), 2, shuffle=True)
+        return data_loader.prepare_data_loader(
+            loader, num_processes=ranks, process_index=rank, rng_types=[], use_seedable_sampler=True, data_seed=5
+        )
+
+    forget_losses()
+    used = [sample for rank in range(3) for sample in samples(itertools.islice(shard(rank, 3), 4))]
+    epoch = Batches(shard(0, 3), None, None, 0)
+    epoch.skip(4)
+    position = epoch.position()._replace(division=tuple(Division.of(shard(0, 3), 3)))
+    taken = fitted(position, shard(0, 2), Division.of(shard(0, 2), 2)).taken
+    rest = [sample for rank in range(2) for sample in samples(itertools.islice(shard(rank, 2), taken, None))]
+    assert sorted(used + rest) == list(range(48))
+    assert told == []
+    assert not known_losses()
 
 
 def test_samples_that_fill_no_whole_batch_are_repeated_and_counted(told) -> None:
