@@ -241,7 +241,8 @@ class Terminal:
         elif event == "end":
             self.hear(state="SUCCEEDED")
         else:
-            verdict = ResumeVerdict(80, DIFFERS if event == "other" else IDENTICAL, event)
+            step = 7 if event == "next_loop" else 80
+            verdict = ResumeVerdict(step, DIFFERS if event == "other" else IDENTICAL, event)
             self.hear(checks=CheckSummary(latest=[*latest, ResumeCheck(len(latest) + 1, number, 0.0, verdict)]))
 
 
@@ -258,6 +259,7 @@ RESUMED, LOST = "resumed from step 80", "resumed from step 80; lost 2.0 s"
         ("kill step other wait end", [LOST, "warning: other"]),
         ("kill other wait", ["warning: other"]),
         ("kill step same second", [f"{LOST}; same", f"{RESUMED}; second"]),
+        ("kill step next_loop end", ["resumed from step 7; lost 2.0 s; next_loop"]),
         ("kill step kill", [LOST]),
         ("kill same kill step second", [f"{RESUMED}; same", f"{LOST}; second"]),
         ("kill step end", [LOST]),

@@ -22,6 +22,7 @@ from seamark._protocol.messages import (
     Incident,
     JobStatus,
     ResumeCheck,
+    ResumeVerdict,
 )
 from seamarkd.common.counts import counted
 from seamarkd.common.jobs import ENDED, restarts_of, workers_called
@@ -136,6 +137,15 @@ class Resumed(NamedTuple):
     step: int
     line: str
 
+    def is_judged_by(self, check: ResumeCheck) -> bool:
+        """Whether ``check`` is the verdict on this resume. A fall only says which resume follows."""
+        return self.step > 0 and check.incident == self.incident and check.verdict.outcome != FELL_BACK
+
+    def with_verdict(self, verdict: ResumeVerdict) -> str:
+        """Returns the line with the verdict and its step. The first step after a restart may be an earlier loop's."""
+        cost = self.line.removeprefix(f"resumed from step {self.step}")
+        return f"resumed from step {verdict.resumed_from}{cost}; {verdict.text}"
+
 
 class Recoveries:
     """Reports the resumed step and the lost time of each restart, once the first step after it is done."""
@@ -241,8 +251,8 @@ class Verdicts:
         self._checks: list[tuple[ResumeCheck, float]] = []
         self._held: list[tuple[Resumed, float]] = []
         """Like ``_checks``, what is not printed yet, each with the time until which it may wait."""
-        self._unjudged: set[tuple[int, int]] = set()
-        """The incident and the step of each resume that was printed without its verdict."""
+        self._unjudged: set[int] = set()
+        """The incidents whose resume was printed without its verdict."""
 
     @property
     def due_at(self) -> float:
@@ -266,21 +276,21 @@ class Verdicts:
         """Returns the lines to print now. No line of `Recoveries` will come for the incidents up to ``reported``."""
         has_ended, lines = status.state in ENDED, []
         for resumed, until in self._held.copy():
-            own = [each for each in self._checks if (each[0].incident, each[0].verdict.resumed_from) == resumed[:2]]
+            own = [each for each in self._checks if resumed.is_judged_by(each[0])]
             if own or has_ended or now >= until or status.incidents > resumed.incident:
                 self._held.remove((resumed, until))
                 line = resumed.line
-                if own and own[0][0].verdict.outcome not in (DIFFERS, FELL_BACK):
+                if own and own[0][0].verdict.outcome != DIFFERS:
                     self._checks.remove(own[0])
-                    line += f"; {own[0][0].verdict.text}"
-                else:
-                    self._unjudged.add(resumed[:2])
+                    line = resumed.with_verdict(own[0][0].verdict)
+                elif resumed.step:
+                    self._unjudged.add(resumed.incident)
                 lines.append((resumed.incident, of_job(status, line)))
         for check, until in self._checks.copy():
             if check.incident <= reported or has_ended or now >= until:
                 self._checks.remove((check, until))
                 is_warning = check.verdict.outcome == DIFFERS
-                is_late = (check.incident, check.verdict.resumed_from) in self._unjudged
+                is_late = check.incident in self._unjudged
                 line = check.verdict.text if is_late and not is_warning else verdict_line(check.verdict)
                 self.has_shown_difference |= is_warning
                 lines.append((check.incident, styled((line, "yellow")) if is_warning else of_job(status, line)))
