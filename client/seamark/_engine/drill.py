@@ -20,7 +20,6 @@ from seamark._state.tracked_state import TrackedState
 from seamark._torch.group import on_all_ranks, own_rank, world_size
 from seamark._worker.calls.running_calls import has_used_wrapper
 from seamark._worker.connection.notices import report_drill, tell_user
-from seamark._worker.errors.suspects import SUSPECTS
 from seamark._worker.stops.drill_stage import call_off_drill, is_drill_due
 from seamark._worker.stops.preemption import has_sigterm
 from seamark._worker.user_stops import is_job_interrupted
@@ -41,9 +40,7 @@ def is_time_to_kill(steps: int, seconds: float) -> bool:
 
 def _what_snapshot_lacks() -> str:
     """Names something for which a resume would not be exact, and so might spoil a run that has had no failure."""
-    causes = [obstacle.cause for obstacle in known_obstacles()]
-    causes += [f"the state of the simulator {name}" for name in SUSPECTS.simulators]
-    return causes[0] if causes else ""
+    return next((obstacle.cause for obstacle in known_obstacles()), "")
 
 
 def prepare_drill(run: TrainingRun, state: TrackedState, saved: Metadata) -> Drill | None:

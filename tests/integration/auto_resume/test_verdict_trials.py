@@ -33,6 +33,7 @@ class World:
 
 world = World()
 """
+AFTER_AN_HOUR = "from seamark._base import ladder; ladder.LONGEST_REPLAY = 0\n"
 EPISODES = """\
 world.engine.srand48(os.getpid())
 
@@ -55,7 +56,7 @@ if not os.path.islink("../first"):
 @pytest.mark.parametrize(
     ("set_up", "step", "cause"),
     [
-        pytest.param(SIMULATOR, "inputs[0] += world.step()", "the simulator in world", id="simulator"),
+        pytest.param(AFTER_AN_HOUR + SIMULATOR, "inputs[0] += world.step()", "the simulator in world", id="simulator"),
         pytest.param("", "inputs[0] += np.random.default_rng().normal(4)", "default_rng() in train.py", id="no seed"),
         pytest.param(NOTE_PROCESS, TIMED_LOG, "a log that was due at another step", id="timed log"),
     ],
@@ -67,8 +68,16 @@ def test_a_run_that_goes_on_as_with_another_seed_does_not_fall_back(trial, tmp_p
     assert re.search(rf"repeated steps: equivalent, because .*{re.escape(cause)}", read(out)), read(out)
 
 
+def test_a_short_run_with_a_simulator_is_replayed_to_the_result_of_plain_python(trial, tmp_path, script):
+    script.write_text(SCRIPT.format(set_up=SIMULATOR, step="inputs[0] += world.step()"))
+    assert trial(plain := tmp_path / "plain", script, resumes=False) == 0, read(plain)
+    assert trial(out := tmp_path / "out", script, kill_at=2 * 18) == KILLED, read(out)
+    assert trial(out, script) == 0, read(out)
+    assert read(out, "result") == read(plain, "result")
+
+
 def test_a_loop_over_the_episodes_of_a_simulator_has_no_position_to_lose(trial, tmp_path, script):
-    text = SCRIPT.format(set_up=SIMULATOR + EPISODES, step="inputs[0] += seen + world.step()")
+    text = SCRIPT.format(set_up=AFTER_AN_HOUR + SIMULATOR + EPISODES, step="inputs[0] += seen + world.step()")
     script.write_text(text.replace("for step in range(30)", "for seen in episodes()"))
     assert trial(out := tmp_path / "out", script, kill_at=2 * 18, rare=True) == KILLED, read(out)
     assert trial(out, script, rare=True) == 0, read(out)

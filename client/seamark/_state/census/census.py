@@ -69,13 +69,13 @@ class Census:
         """The names of the work that a snapshot has waited for in vain."""
 
     def begin(self, start: LoopStart) -> None:
-        """Begins to follow the loop of the calling thread, and names its simulators to the verdict."""
+        """Begins to follow the loop of the calling thread, and reports its simulators."""
         self._start = start
         handovers.install()
         HANDOVERS.thread = threading.get_ident()
         nodes = start.baseline.nodes.values()
         simulators = dict.fromkeys(filter(is_simulator, nodes))
-        SUSPECTS.add_simulators(shown(node.path) for node in simulators)
+        _note_simulators([shown(node.path) for node in simulators])
         # What a dataset reads is a part of its loader's position.
         _suspect_inputs((node.path, node.get()) for node in nodes if not node.is_data_set and node not in simulators)
 
@@ -126,7 +126,7 @@ class Census:
             # The baseline lacks what only the header of a loop uses.
             for _, iterable in self.loops():
                 others = (thing for thing in sources_of(iterable).values() if not start.baseline.node_of(thing))
-                SUSPECTS.add_simulators(simulators_among(others))
+                _note_simulators(simulators_among(others))
         sources = functools.cache(functools.partial(self._sources, epoch))
 
         def taker_of(thing: Any) -> object:
@@ -192,6 +192,13 @@ def _has_items(channel: Any) -> bool:
         return not channel.empty() if hasattr(channel, "empty") else bool(channel.poll())
     except (OSError, ValueError):  # it is closed
         return False
+
+
+def _note_simulators(names: list[str]) -> None:
+    """Reports simulators as an obstacle, and to the verdict of a run that is too long for a replay."""
+    SUSPECTS.add_simulators(names)
+    if names:
+        note_obstacle(rule.obstacle_of(CensusFinding(f"the state of the simulator in {names[0]}", SETUP), None))
 
 
 def _suspect_inputs(things: Iterable[tuple[Path, Any]]) -> None:

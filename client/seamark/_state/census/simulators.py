@@ -1,6 +1,6 @@
 """Finds the environments for reinforcement learning whose state is in compiled code or in another process.
 
-They are no obstacles: after a failure they begin new episodes, as another seed would have made them.
+Only a replay gives them their state. After any other resume they begin new episodes, as with another seed.
 """
 
 from __future__ import annotations

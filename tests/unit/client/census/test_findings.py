@@ -166,11 +166,12 @@ class Game:
         return self.frames.get()
 
 
-def test_a_simulator_is_named_to_the_verdict_and_is_no_obstacle() -> None:
+def test_a_simulator_is_an_obstacle_and_is_named_to_the_verdict() -> None:
     loop = Loop(game := Game())
     game.reset()
     game.step()
-    assert (loop.snapshot(), SUSPECTS.simulators) == ([], ("root.world", "root.frames"))
+    assert loop.snapshot() == ["the state of the simulator in root.world"]
+    assert SUSPECTS.simulators == ("root.world", "root.frames")
 
 
 def test_a_simulator_that_only_the_header_of_the_loop_uses_is_named_too() -> None:
@@ -180,7 +181,7 @@ def test_a_simulator_that_only_the_header_of_the_loop_uses_is_named_too() -> Non
 
     loop, header = Loop({}), episodes(Game())
     loop.census.loops = lambda: [(loop, header)]
-    assert (loop.snapshot(), SUSPECTS.simulators) == ([], ("Game",))
+    assert (loop.snapshot(), SUSPECTS.simulators) == (["the state of the simulator in Game"], ("Game",))
 
 
 def fill_and_wait(add, item, filled, gate) -> None:
