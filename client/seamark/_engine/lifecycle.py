@@ -19,7 +19,6 @@ All ranks must report the same events in the same order.
 from __future__ import annotations
 
 import contextlib
-import math
 import os
 import weakref
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -105,8 +104,8 @@ class LoopRecord(ScriptSide):
     def after_restore(self, state: TrackedState, saved: Metadata, step: int) -> None:
         """Notes, on all ranks, that ``state`` has the saved values of ``step``."""
 
-    def begin_rerun(self, snapshot_at: float) -> None:
-        """Notes that code before the saved position is about to run again."""
+    def begin_rerun(self, saved: Metadata) -> None:
+        """Notes that code before the position of ``saved`` is about to run again."""
 
     def resume(self, saved: Metadata | None, step: int) -> None:
         """Notes that the loop continues from ``saved``, or starts without a saved state if that is None."""
@@ -460,7 +459,7 @@ class Lifecycle:
                 self.run.leave()
             case Effect.BEGIN_RERUN:
                 assert self.pending is not None
-                self._record.begin_rerun(self.pending.saved.get("taken_at", math.inf))
+                self._record.begin_rerun(self.pending.saved)
             case Effect.LOAD_STATE:
                 self._load_state()
             case Effect.END_CHECK:

@@ -46,6 +46,15 @@ def test_repeated_steps_see_the_files_that_they_saw_first(trial, tmp_path, scrip
     check_same_tree(trial, tmp_path, script, (15, 9))
 
 
+@pytest.mark.parametrize("size", [4, 1 << 20], ids=["in the snapshots", "too large for them"])
+def test_the_top_of_an_epoch_finds_the_array_that_an_earlier_epoch_has_made(trial, tmp_path, script, size):
+    top = f"a = numpy.memmap('out/a', float, 'r+' if epoch else 'w+', shape={size}); a[epoch] = epoch + 1"
+    write(script, NO_REPLAY + OUT, top=top, step=f"a[3] = total; {MOMENT}")
+    assert trial(plain := tmp_path / "plain", script, resumes=False) == 0
+    killed_once(trial, out := tmp_path / "run", script, kill_at=21)
+    assert tree(out) == tree(plain)
+
+
 @pytest.mark.parametrize(
     ("path", "set_up"),
     [

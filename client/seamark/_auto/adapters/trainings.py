@@ -326,9 +326,9 @@ class RecordedTraining(TrainerRecord):
         place = self._script.directory if self._event.loop[0] else self.directory
         return f"to start again, remove {shown_path(place)} or use --from-scratch"
 
-    def begin_rerun(self, snapshot_at: float) -> None:
+    def begin_rerun(self, saved: Metadata) -> None:
         """Protects the outputs from the code that runs again with later weights."""
-        self._script.begin_rerun(snapshot_at)
+        self._script.begin_rerun(saved)
 
     def mark_unprotected(self) -> None:
         """Lets a later attempt see the script's own checkpoints."""

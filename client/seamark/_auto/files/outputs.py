@@ -151,10 +151,11 @@ class Outputs:
         elif self.position.phase in REPEATED_CODE and not self.script_resumes_itself:
             self.hidden.hide(self.journal.outputs(self.position.stage))
 
-    def begin_rerun(self, snapshot_at: float) -> None:
+    def begin_rerun(self, saved: Metadata) -> None:
         """Prepares for code before the saved position that runs again, such as the top of an epoch."""
+        snapshot_at = saved.get("taken_at", math.inf)
         if not self.script_resumes_itself:
-            self.writers.streams.before_rerun(self.position.stage, snapshot_at)
+            self.writers.before_rerun(saved, snapshot_at)
         self.rerun = Rerun(snapshot_at)
 
     def end_rerun(self) -> None:

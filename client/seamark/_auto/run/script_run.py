@@ -514,10 +514,10 @@ class ScriptRun:
             self.outputs.end_loop()
         self.outputs.enter_stage()
 
-    def begin_rerun(self, snapshot_at: float) -> None:
+    def begin_rerun(self, saved: Metadata) -> None:
         """Protects the outputs from code that is about to run again, with later weights than the first time."""
         if self.position.phase not in RERUN:
-            self.outputs.begin_rerun(snapshot_at)
+            self.outputs.begin_rerun(saved)
         self._report(RunEvent.CODE_RERUNS)
 
     def repeat_steps(self, saved: Metadata) -> None:

@@ -177,6 +177,11 @@ class Writers:
         found = [Obstacle(f"the file {name}, which stays open", Rung.REPLAY, is_certain=True) for name in streams]
         return found + self.updates.obstacles_to(self._contents_in(saved), saved.get("taken_at", 0.0))
 
+    def before_rerun(self, saved: Metadata, snapshot_at: float) -> None:
+        """Prepares the files for code before the position of the snapshot ``saved``, which runs again."""
+        self.streams.before_rerun(self._position.stage, snapshot_at)
+        self.updates.before_rerun(self._contents_in(saved), snapshot_at)
+
     def after_earlier_loop(self, saved: Metadata) -> None:
         """Gives the code after a finished training loop the files that this loop has written."""
         self.streams.after_earlier_loop(self._position.stage)

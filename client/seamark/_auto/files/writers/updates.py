@@ -195,6 +195,20 @@ class FileUpdates:
         lacking = (path for path, content in saved.items() if content is None and self._is_own(path))
         return [_obstacle_of(path) for path in lacking if self._changed_at.get(path, 0.0) > snapshot_at]
 
+    def before_rerun(self, saved: Mapping[str, bytes | None], snapshot_at: float) -> None:
+        """Gives the top of the interrupted epoch the files that training had made, and that the setup code has not.
+
+        Their latest versions go on waiting, so that the resume undoes what this code writes.
+        """
+        saved = self._with_first_versions(saved, snapshot_at)
+        missing = [path for path in self._writings.of_rank() if not os.path.lexists(path)]
+        waiting = self._aside.waiting(missing)
+        for path in missing:
+            if (content := saved.get(path)) is not None:
+                self._restore(path, content)
+            elif path in waiting and not self._is_later(path, saved, snapshot_at):
+                self._give_copy(path, waiting[path])
+
     def after_earlier_loop(
         self, saved: Mapping[str, bytes | None], snapshot_at: float, held: Collection[str], stage: int
     ) -> None:
