@@ -167,3 +167,34 @@ def shards(data: Path) -> None:
     options = ["--non-interactive", "--num-workers=1", "--split-ratio=4,1,0", "--sample-type=CaptioningSample"]
     fields = json.dumps({"image": "png", "caption": "txt"})
     subprocess.run(["energon", "prepare", data / "shards", *options, "--field-map", fields], check=True)
+
+
+def coco(data: Path) -> None:
+    """Images with one box each, as Roboflow exports them in the format of COCO."""
+    chance = np.random.default_rng(0)
+    for part, count in {"train": 48, "valid": 4}.items():
+        files = [{"id": at, "file_name": f"{at}.jpg", "width": 64, "height": 64} for at in range(count)]
+        box = {"bbox": [8, 8, 32, 40], "area": 1280, "iscrowd": 0}
+        objects = [box | {"id": at, "image_id": at, "category_id": at % 2} for at in range(count)]
+        classes = [{"id": at, "name": name, "supercategory": "things"} for at, name in enumerate(WORDS[:2])]
+        folder = data / "coco" / part
+        write(folder / "_annotations.coco.json", {"images": files, "annotations": objects, "categories": classes})
+        for file in files:
+            Image.fromarray(chance.integers(0, 255, (64, 64, 3), np.uint8)).save(folder / file["file_name"])
+
+
+def meetings(data: Path) -> None:
+    """Noise in which two speakers take turns, as a protocol of pyannote.database."""
+    from scipy.io import wavfile
+
+    chance = np.random.default_rng(0)
+    protocol = {}
+    for part, seconds in {"train": 12, "development": 4}.items():
+        wavfile.write(data / f"{part}.wav", 16000, chance.integers(-9000, 9000, 16000 * seconds, np.int16))
+        turns = [f"SPEAKER {part} 1 {at} 0.8 <NA> <NA> {WORDS[at % 2]} <NA> <NA>\n" for at in range(seconds)]
+        write(data / f"{part}.rttm", "".join(turns))
+        write(data / f"{part}.uem", f"{part} 1 0 {seconds}\n")
+        write(data / f"{part}.lst", f"{part}\n")
+        protocol[part] = {"uri": f"{part}.lst", "annotation": f"{part}.rttm", "annotated": f"{part}.uem"}
+    protocols = {"Meetings": {"SpeakerDiarization": {"Noise": protocol | {"scope": "file"}}}}
+    write(data / "database.yml", {"Databases": {"Meetings": "{uri}.wav"}, "Protocols": protocols})

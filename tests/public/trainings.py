@@ -95,6 +95,12 @@ ESPNET = (
     "--valid_data_path_and_name_and_type data/valid/wav.scp,speech,sound "
     "--valid_data_path_and_name_and_type data/valid/text,text,text"
 )
+# Each rank would date the name of the run by itself, so that there may be one folder or two.
+SHEEPRL = (
+    "-m sheeprl exp=ppo run_name=first fabric.devices=2 env.id=CartPole-v1 env.num_envs=2 env.sync_env=True "
+    "env.capture_video=False algo.total_steps=1024 algo.rollout_steps=16 algo.update_epochs=2 algo.anneal_lr=True "
+    "algo.per_rank_batch_size=16 checkpoint.every=256 metric.log_every=128 metric.disable_timer=True"
+)
 IN_SECOND_OF_THREE_EPOCHS = {"kill": 0.45, "sigterm": 0.6}
 
 
@@ -112,6 +118,12 @@ def crowded(requirements, words, *more, **options) -> Training:
 
 TRAININGS = {
     "energon": with_lost_host("megatron-energon==8.0.0", PROGRAMS / "with_energon.py", inputs.shards),
+    "rfdetr": with_lost_host("rfdetr[train]==1.11.2 torch==2.6.0", PROGRAMS / "with_rfdetr.py", inputs.coco, "output"),
+    "anomalib": with_lost_host("anomalib==2.9.0 torch==2.6.0", PROGRAMS / "with_anomalib.py", inputs.images),
+    "pyannote": with_lost_host(
+        "pyannote.audio==4.2.0", PROGRAMS / "with_pyannote.py", inputs.meetings, "lightning_logs"
+    ),
+    "sheeprl": with_lost_host("sheeprl==0.8.4 torch==2.6.0", SHEEPRL, curves="logs"),
     "lerobot": crowded("lerobot[pusht]==0.4.4", LEROBOT, inputs.episodes),
     "espnet": crowded(
         "espnet==202511 torch==2.12.1 torchaudio==2.11.0 typeguard==4.4.4 matplotlib", ESPNET, inputs.speech, "exp"

@@ -27,7 +27,12 @@ from support.wandb_server import QUIET_WANDB
 STOPPED = 143
 LOST = -signal.SIGKILL
 LONGEST_RUN = 900
-OFFLINE = {"YOLO_OFFLINE": "true", "YOLO_AUTOINSTALL": "false", "HF_HUB_OFFLINE": "1"} | QUIET_WANDB
+OFFLINE = QUIET_WANDB | {
+    "YOLO_OFFLINE": "true",
+    "YOLO_AUTOINSTALL": "false",
+    "HF_HUB_OFFLINE": "1",
+    "PYANNOTE_METRICS_ENABLED": "false",
+}
 DOWNLOADS = ("YOLO_CONFIG_DIR", "KERAS_HOME", "PYSTOW_HOME", "NLTK_DATA")
 """The variables that tell packages where their downloads are."""
 OF_A_START = re.compile(r"\d[-_\d]{9,}(\.\d+)?|\d\d-\d\d-\d\d")
