@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import os
 import shutil
 import socket
@@ -46,6 +47,7 @@ from seamarkd.config.directories import keep_from_cleaners, private, private_unl
 from seamarkd.config.rendezvous import Rendezvous
 from seamarkd.config.settings import AgentSettings
 from seamarkd.config.shared_secret import JobKeys
+from seamarkd.coordinator.handlers import node_history
 from seamarkd.coordinator.model.cluster import Cluster
 from seamarkd.coordinator.model.nodes.expected_hosts import ExpectedHosts
 from seamarkd.coordinator.shell import CoordinatorShell
@@ -325,6 +327,8 @@ class Standalone(EmbeddedDaemons):
         coordinator = CoordinatorShell(context, self.coordinator, requests, events, database)
         coordinator.core.cluster.standalone = self._host is None
         coordinator.core.cluster.outlives_job = False
+        # Warnings go to the terminal, where the job's own lines name a lost node.
+        node_history.log.setLevel(logging.ERROR)
         # The daemons share the loop, and whatever they do concerns the only job.
         report_unexpected("a daemon", lambda _, why: coordinator.failed(self._state.name, why))
         address = self._state / ADDRESS_FILE

@@ -302,7 +302,6 @@ class ResumableRun:
             self._memory_storage = MemoryStorage(memory, self.call, shards, None)
             return [self._memory]
         self._disk = DiskStorage(self._directory, self.call, shards, memory)
-        self._disk.is_seen_by_several_hosts = self.training.is_seen_by_several_hosts
         self._disk.destination = Destination(
             is_bucket=self._directory.has_manifests,
             is_shared=self.training.is_shared,

@@ -267,11 +267,6 @@ class OpenTraining:
         return self._training.is_shared
 
     @property
-    def is_seen_by_several_hosts(self) -> bool:
-        """Whether the job has several hosts, and all see the same directory. It is known after `begin`."""
-        return self.is_shared and len(set(self._hosts)) > 1
-
-    @property
     def earlier_uses(self) -> int:
         """How many earlier runs of the job have named the same directory."""
         return self._training.earlier_uses

@@ -91,6 +91,16 @@ def test_the_backtrace_of_a_thread_that_has_lost_the_store_is_left_out(tmp_path,
     assert capfd.readouterr().out == "step 1\nstep 2\n"
 
 
+def test_the_stacks_of_a_hang_are_left_to_the_log(tmp_path, capfd):
+    stacks = (
+        "seamark: rank 0: ended, because the job hangs; all threads, innermost calls first:\n"
+        'Thread MainThread:\n  File "train.py", line 8, in <module>\n'
+    )
+    with printing(tmp_path):
+        (tmp_path / "rank_0.log").write_text(f"step 1\n{stacks}step 2\n")
+    assert capfd.readouterr().out == "step 1\nstep 2\n"
+
+
 def test_long_logs_are_printed_unchanged(tmp_path: Path, capfdbinary: pytest.CaptureFixture[bytes]) -> None:
     text = b"".join(b"\x1b[1m%d\xff\r\n" % step for step in range(30_000)) + b"x" * 200_000
     with printing(tmp_path):

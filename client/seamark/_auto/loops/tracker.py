@@ -604,7 +604,11 @@ class Tracker:
                 raise RunRefused(f"the run in {self._run.directory} can't resume, because {reason}") from None
             self._run.begin_training(is_custom_loop=True)
             level.trains, self._has_updated = True, False
-            self._open(self._cursor, self._new_lifecycle())
+            lifecycle = self._new_lifecycle()
+            self._open(self._cursor, lifecycle)
+            if not lifecycle.pending and all(each.job != self._run.record.job for each in self._run.saved):
+                # An earlier job has found this loop, but has left no state.
+                self._cursor.name()
         if not level.saved or not self._cursor:
             return []
         item = self._cursor.seek(level)

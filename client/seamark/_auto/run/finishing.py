@@ -47,8 +47,8 @@ class Finishing:
         named |= {parent for path in named for parent in ancestors(path)}
         links = [path for path in self.outputs.links if path not in named]
         # With a dated log per rank, a large job would use up its notes, and leave no room for warnings.
-        if links and not self.record.rank:
-            first = tuple(dict.fromkeys(shown_path(self.outputs.links[link]) for link in links))
+        shared = [link for link in links if os.path.isdir(link) or not self.record.rank]
+        if first := tuple(dict.fromkeys(shown_path(self.outputs.links[link]) for link in shared)):
             tell_user(f"the run keeps its output under the names from before the restart: {some(first, ', ')}", first)
         return links
 

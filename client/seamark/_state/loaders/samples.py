@@ -92,7 +92,8 @@ def is_dealt_by_accelerate(loader: object) -> bool:
     if type(loader).__name__ != "DataLoaderShard" or type(batches) is not BatchSampler:
         return False
     is_split = getattr(getattr(loader, "batch_sampler", None), "split_batches", False)
-    return not is_split and type(batches.sampler).__name__ in ("SeedableRandomSampler", "SequentialSampler")
+    order = type(getattr(batches, "sampler", None)).__name__
+    return not is_split and order in ("SeedableRandomSampler", "SequentialSampler")
 
 
 def rescaled(batches: int, size_before: int | None, size_now: int | None) -> int:

@@ -90,7 +90,6 @@ class DiskStorage(Storage):
         began, ended: when the most recent save started, and when a rank was last known to be writing it. After a
             restart, only rank 0 knows this.
         destination: decides the format of the checkpoints. By default they are plain.
-        is_seen_by_several_hosts: whether a missing part can't be on the own disk of another host.
         kept: the number of saves that are kept. The disk needs room for one more.
         has_left_out: whether `read` skipped an incomplete checkpoint.
         wanted_step: if set, `read` rolls back to this step.
@@ -121,7 +120,6 @@ class DiskStorage(Storage):
         """The step of the snapshot that this rank writes."""
         self.kept, self.has_left_out, self.is_in_store = directory.kept, False, directory.has_manifests
         self.destination = Destination(directory.has_manifests, wants_plain=True)
-        self.is_seen_by_several_hosts = False
         self._is_divided = False
         self.wanted_step: int | None = None
         self.has_gone_back = False
@@ -172,7 +170,7 @@ class DiskStorage(Storage):
         if self._rank == 0:
             # The job may be stopped before it saves anything, and then says what an earlier run has saved.
             report_found(self._directory.path, newest_step(self._directory))
-        reader = StateReader(self._directory, list(self._shards), is_shared=self.is_seen_by_several_hosts)
+        reader = StateReader(self._directory, list(self._shards))
         found = (
             None
             if self.wanted_step is None

@@ -48,14 +48,12 @@ class StateReader:
     Args:
         directory: the checkpoint directory.
         parts: each rank's coordinates in the device mesh.
-        is_shared: whether several hosts are known to see the same directory.
     """
 
-    def __init__(self, directory: StateDirectory, parts: list[Shard], *, is_shared: bool = False) -> None:
+    def __init__(self, directory: StateDirectory, parts: list[Shard]) -> None:
         self._rank = own_rank()
         self._shards = self._parts = parts
         self._directory = directory
-        self._is_shared = is_shared or directory.has_manifests
         self.left_out: dict[int, list[Shard]] = {}
         """The incomplete steps that were skipped, newest first, each with the parts that it should have had."""
 
@@ -96,11 +94,9 @@ class StateReader:
             self._check_shares(sorted(later), newest)
         latest = max([*(of_snapshots - begun), *([*self.left_out, *of_snapshots] if is_new_job else ())], default=0)
         if self._rank == 0 and latest > (first := newest.step if newest else 0):
-            # A checkpoint is divided only if the hosts share its directory.
-            elsewhere = "" if self._is_shared or latest in begun else ", or it was made on hosts with separate disks"
             tell_user(
                 f"{self._directory.path} has only parts of step {latest}, so training starts at step {first}. "
-                f"That save was cut off or damaged{elsewhere}"
+                "The other parts are missing or damaged"
             )
         if only is None and (own := self._parts[self._rank]) and self._parts.index(own) == self._rank:
             # If each part has its place before the first save, a missing one is lost, and not merely late.

@@ -38,7 +38,6 @@ from seamarkd.config.directories import job_directory
 from seamarkd.config.rendezvous import Rendezvous, node_name
 from seamarkd.config.settings import AgentSettings, SettingsError
 from seamarkd.config.shared_secret import JobKeys
-from seamarkd.coordinator.handlers import node_history
 from seamarkd.exit_codes import TERMINATED
 from seamarkd.remote.client import ANSWER_TIMEOUT, DaemonClient
 from seamarkd.remote.errors import CommandError, UnreachableError
@@ -230,8 +229,6 @@ class JobCluster:
         signal.signal(signal.SIGTERM, lambda *_: sys.exit(TERMINATED))
         # The agents of a previous master fail to authenticate until they notice the new one. Don't warn about that.
         key_authentication.log.setLevel(logging.ERROR)
-        # The job's own lines name a lost node.
-        node_history.log.setLevel(logging.ERROR)
         master, address = self._rendezvous.master, self._own_address()
         # The name of a pod resolves only after its start, and at first perhaps to the pod before it.
         listens_at = master if _is_this_host(master) else "::" if ":" in address else "0.0.0.0"

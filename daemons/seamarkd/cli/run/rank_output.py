@@ -38,6 +38,8 @@ LOST_STORE = re.compile(
     rb"Exception raised from .*\n(?:frame #\d+: .*\n|<omitting python frames>\n)+\n?"
 )
 """Matches torch's C++ backtrace for a thread that waits in a store whose host has ended, as Seamark's threads do."""
+HANG_STACKS = re.compile(rb'seamark: rank \d+: .*; all threads, innermost calls first:\n(?:(?:Thread |  File ").*\n)+')
+"""Matches the stacks that each rank logs at a hang. The job's own line names the place that the ranks wait for."""
 POLL = 0.1
 POLL_PER_LOG = 0.002
 """Seconds added to the polling interval for each log file."""
@@ -224,6 +226,8 @@ class RankOutput:
                 writer, text = (stream, log.rank, prefix), NOTE.sub(b"", piece.data[begin:end])
                 if b"leaked semaphore" in text:
                     text = FREED_SEMAPHORES.sub(b"", text)
+                if b"innermost calls first" in text:
+                    text = HANG_STACKS.sub(b"", text)
                 if b"TCPStore.cpp" in text:
                     text = LOST_STORE.sub(b"", text)
                 if self._lines[stream] is self.screen:

@@ -37,7 +37,6 @@ from seamarkd.common.jobs import ENDED
 from seamarkd.config.addresses import connectable
 from seamarkd.config.loading import load
 from seamarkd.config.settings import Settings, SettingsError
-from seamarkd.coordinator.model.training.saves import newest_saved
 from seamarkd.errors import StateError
 from seamarkd.exit_codes import CONFIGURATION, UNREACHABLE
 from seamarkd.remote.client import ANSWER_TIMEOUT, DaemonClient
@@ -116,8 +115,10 @@ def _name_saved_steps(settings: Settings) -> None:
     with contextlib.suppress(OSError, RefusedError, SettingsError, StateError):
         for record in stored_jobs(source):
             if record.state not in ENDED:
-                saved = newest_saved(record.disks, 0).text
-                echo("; ".join(filter(None, (f"job {record.spec.name} continues after the next seamark up", saved))))
+                disks = record.disks.items()
+                saves = [f"step {disk.step} in {name}" for name, disk in disks if name and disk.step >= 0]
+                saved = f"; the newest saved state is {saves[-1]}" if saves else ""
+                echo(f"job {record.spec.name} continues after the next seamark up{saved}")
 
 
 def _end_jobs(settings: Settings, coordinator: Program, *, no_save: bool) -> None:

@@ -13,7 +13,6 @@ import torch
 
 import seamark
 from seamark._engine.bad_steps.verdicts import BadStep
-from seamark._engine.trainings import OpenTraining
 from seamark._state.checksums import content_of
 from seamark._storage import last_save
 from seamark._storage.disk import disk_storage, snapshot_files
@@ -86,16 +85,13 @@ def test_a_damaged_file_is_named_and_gives_way_to_the_one_before(damage, train, 
     assert "has only parts of step 5, so training starts at step 3" in caplog.text
 
 
-@pytest.mark.parametrize("is_shared", [False, True])
-def test_other_hosts_are_not_suspected_if_the_directory_is_shared(train, tmp_path, caplog, monkeypatch, is_shared):
+def test_a_missing_file_is_not_blamed_on_other_hosts(train, tmp_path, caplog):
     for until in (3, 5):
         train(until), end_job()
     max(tmp_path.glob("snapshot_*/*")).unlink()
-    if is_shared:
-        monkeypatch.setattr(OpenTraining, "is_seen_by_several_hosts", True)
     assert train()[0] == 3
-    assert "save was cut off or damaged" in caplog.text
-    assert ("hosts with separate disks" in caplog.text) is not is_shared
+    assert "The other parts are missing or damaged" in caplog.text
+    assert "hosts" not in " ".join(caplog.messages).replace(str(tmp_path), "")
 
 
 def test_a_directory_that_another_job_has_taken_is_left_alone(train, tmp_path, caplog):
