@@ -10,6 +10,7 @@ import sys
 import time
 from pathlib import Path
 
+import psutil
 import pytest
 
 from support.launchers import LAUNCHED, run_plainly, run_with_faults
@@ -76,11 +77,12 @@ def test_a_file_on_standard_input_is_read_again(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(
     "before",
-    ["echo |", f"""{PYTHON} -c 'import subprocess; subprocess.Popen(["sleep", "600"])';"""],
+    ["echo |", f"""{PYTHON} -c 'import subprocess; print(subprocess.Popen(["sleep", "600"]).pid)' > server;"""],
     ids=["pipe", "server"],
 )
 def test_the_whole_command_runs_again_if_its_program_can_not(tmp_path: Path, before: str) -> None:
-    run_job(tmp_path, f"echo begin >> shell; {before} {RANK} {DIES_ONCE}; echo end >> shell")
+    end = "[ ! -e server ] || kill $(cat server); echo end >> shell"
+    run_job(tmp_path, f"echo begin >> shell; {before} {RANK} {DIES_ONCE}; {end}")
     assert lines_of(tmp_path, "shell") == ["begin", "begin", "end"]
 
 
@@ -115,12 +117,16 @@ def test_a_stop_reaches_the_rank_once_and_the_trap_of_the_shell(tmp_path: Path, 
     assert lines_of(tmp_path, "trapped") == ["done"]
 
 
-def test_a_program_in_the_background_is_restarted_and_does_not_delay_the_end(tmp_path: Path) -> None:
+def test_a_program_in_the_background_is_restarted_and_outlives_the_job(tmp_path: Path) -> None:
     serves = "import time; print(1, file=open('served', 'a'), flush=True); time.sleep(600)"
     waits = "until [ $(cat served | wc -l) = {} ]; do sleep 0.05; done"
-    line = f'{PYTHON} -c "{serves}" & {waits.format(1)}; {RANK} {DIES_ONCE}; {waits.format(2)}; touch ended'
-    run_job(tmp_path, line)
-    assert time.time() - (tmp_path / "out/ended").stat().st_mtime < 5
+    line = f'{PYTHON} -c "{serves}" & {waits.format(1)}; {RANK} {DIES_ONCE}; {waits.format(2)}; echo $! > ended'
+    with job(tmp_path, line) as run:
+        assert run.finish() == 0, run.text()
+        assert time.time() - (tmp_path / "out/ended").stat().st_mtime < 5
+        server = psutil.Process(int((tmp_path / "out/ended").read_text()))
+        assert server.status() != psutil.STATUS_ZOMBIE
+        server.terminate()
 
 
 def test_nothing_of_the_shell_is_left_if_its_fork_server_is_killed(tmp_path: Path) -> None:

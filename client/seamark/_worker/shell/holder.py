@@ -93,6 +93,11 @@ class ShellHolder:
         self._sigterms, self._note_sigterm = os.pipe()
         self._is_job_ending = False
 
+    @property
+    def _has_succeeded(self) -> bool:
+        """Whether the shell has exited with 0. The programs that it has left in the background then go on."""
+        return self._shell is not None and self._shell.returncode == 0
+
     def serve(self) -> None:
         """Returns when the shell has exited, and all its output is in the log."""
         while self._shell is None or self._shell_end is not None or self._output is not None:
@@ -112,7 +117,7 @@ class ShellHolder:
             self._give_turns()
             if self._keeper_end in ready:
                 self._keeper_end = None
-            if self._keeper_end is None and self._worker is None:
+            if self._keeper_end is None and self._worker is None and not self._has_succeeded:
                 # Only the fork server that is their ancestor would end these processes with the job.
                 mark = marks.mark_on(os.getpid())
                 marks.put_mark(os.getpid(), 0)
@@ -208,7 +213,7 @@ class ShellHolder:
     def _give_turns(self) -> None:
         waiting = {link: program for link, program in self._programs.items() if program.is_waiting}
         for link, program in waiting.items():
-            if self._is_job_ending:
+            if self._is_job_ending or self._has_succeeded:
                 # No worker comes any more, and the shell may have a trap to run.
                 del self._programs[link]
                 with contextlib.suppress(OSError):

@@ -49,16 +49,22 @@ def keepers_memory(socket_path: str, from_agent: int | None) -> int | None:
 
 def find_memory(socket_path: str, pids: Iterable[int]) -> int | None:
     """Open the memory of the job that uses `socket_path` through one of `pids`. Returns None if none holds it."""
+    wanted = f"/memfd:{_name(socket_path)} (deleted)"
     for pid in pids:
-        for path in descriptors_of_memory(pid, _name(socket_path)):
-            with contextlib.suppress(OSError):
-                return os.open(path, os.O_RDWR | os.O_CLOEXEC)
+        for fd, target in descriptors(pid).items():
+            if target == wanted:
+                with contextlib.suppress(OSError):
+                    return os.open(f"/proc/{pid}/fd/{fd}", os.O_RDWR | os.O_CLOEXEC)
     return None
 
 
-def descriptors_of_memory(pid: int, name: str = MEMORY_NAME) -> list[str]:
-    """Return the paths of a process's descriptors of a job's memory whose name begins with `name`."""
-    return [f"/proc/{pid}/fd/{fd}" for fd, target in descriptors(pid).items() if target.startswith(f"/memfd:{name}")]
+def empty(memory: int | None) -> None:
+    """Free the snapshots of a job that has ended, although its programs may keep the memory open."""
+    if memory is not None:
+        size = os.fstat(memory).st_size
+        os.ftruncate(memory, 0)
+        # An access beyond the end would kill a process that has it mapped.
+        os.ftruncate(memory, size)
 
 
 def has_save_order(memory: int | None) -> bool:

@@ -11,6 +11,7 @@ from typing import NamedTuple
 _STAT_BYTES = 4_096
 # include/linux/sched.h
 _PF_EXITING = 0x4
+_PF_FORKNOEXEC = 0x40
 _SIGKILL_PENDING = 1 << (9 - 1)
 
 
@@ -39,6 +40,13 @@ def is_dying(pid: int) -> bool:
     except (FileNotFoundError, ProcessLookupError):
         return True
     return any(int(mask, 16) & _SIGKILL_PENDING for mask in masks)
+
+
+def is_fork(pid: int) -> bool:
+    """Whether a process still runs the program of the one that has forked it."""
+    with contextlib.suppress(OSError):
+        return bool(int(stat_fields(pid)[6]) & _PF_FORKNOEXEC)
+    return False
 
 
 def command_of(pid: int) -> list[str]:

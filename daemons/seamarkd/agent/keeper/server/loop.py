@@ -12,14 +12,16 @@ import time
 from collections.abc import Callable, Iterable
 
 from ..base.log import log_line
-from ..base.memory import announce_interrupt, descriptors_of_memory
+from ..base.memory import MEMORY_NAME, announce_interrupt, empty
 from ..base.processes import (
     ReservedDescriptor,
     Signal,
     command_of,
     descendants,
+    descriptors,
     ignores,
     is_dying,
+    is_fork,
     is_resource_tracker,
     kill,
     kill_group,
@@ -42,7 +44,7 @@ from ..base.requests import (
     text,
 )
 from ..children.child_process import ForkedChild
-from ..imports.preload import Preloaded, has_gpu
+from ..imports.preload import GPU_RUNTIME, Preloaded, has_gpu
 from ..shared import logger_packages, marks, system_calls
 from .cleanup import LEFTOVER_CHECK_SECONDS, STOP_CHECK_SECONDS, Alive, Stop, WaitingWorkers
 from .connection import Connection, Listener
@@ -569,18 +571,25 @@ class Keeper:
             connection.send({"type": "stopped", "id": request, "left": unkillable, "unsaved": self._writer.problem})
         self._stop_requests.clear()
         self._stop = None
+        if self._has_succeeded and self._has_children:
+            empty(self._launcher.memory)
         return stop.final
 
     def _outlives_success(self, pid: int) -> bool:
         """Whether a process is a program that the script has left running, such as an upload.
 
-        As under torchrun, it goes on. A fork of a worker would keep the memory of all snapshots in use.
+        As under torchrun, it goes on, unless it keeps a GPU from the next job. A shell's holder takes its output.
         """
         command = command_of(pid)
-        is_ours = pid in self._records.living or pid in self._endings or " -m seamark." in " ".join(command)
-        is_helper = is_resource_tracker(command) or logger_packages.is_logger_command(command)
-        # A process that exits shows no descriptors any more.
-        return not (is_ours or is_helper or descriptors_of_memory(pid) or is_dying(pid))
+        # A process that exits shows neither a command nor descriptors.
+        if not any(command) or pid in self._records.living or pid in self._endings:
+            return False
+        if is_resource_tracker(command) or logger_packages.is_logger_command(command):
+            return False
+        targets = descriptors(pid).values()
+        has_memory = any(target.startswith(f"/memfd:{MEMORY_NAME}") for target in targets)
+        is_fork_of_worker = has_memory and is_fork(pid) and parent_of(pid) == os.getpid()
+        return not (is_fork_of_worker or any(target.startswith(GPU_RUNTIME) for target in targets))
 
     def _ask_for_time(self) -> None:
         """Starts the agent's time limit for the stop again."""
