@@ -178,6 +178,14 @@ def test_a_stream_of_compiled_code_is_found_by_its_descriptor(trial, tmp_path, s
     assert [path.read_bytes() for path in out.glob("native*")] == [12 * b"x"]
 
 
+@pytest.mark.parametrize("is_closed", [True, False])
+def test_a_descriptor_that_mkstemp_has_left_open_is_no_stream(trial, tmp_path, script, is_closed):
+    set_up = "import tempfile; cache = gzip.open(tempfile.mkstemp(dir='out')[1], 'wb'); cache.write(b'x')"
+    write(script, f"{OUT}{set_up}; {is_closed} and cache.close()")
+    assert trial(out := tmp_path / "run", script) == 0, read(out)
+    assert said(out, "which stays open") is not is_closed
+
+
 def test_a_stream_comes_back_if_the_setup_fails_and_survives_a_kill_in_it(trial, tmp_path, script):
     fault = "os.environ.get('FAULT') and eval(os.environ['FAULT'])"
     write(script, NO_REPLAY + OUT + f"log = gzip.open('a.gz', 'wt'); {fault}", step=f"{NUMBERS}; {MOMENT}")

@@ -17,7 +17,7 @@ from seamark._auto.files.journal import NO_OUTPUT, OF_COMPILED_CODE, Journal, an
 from seamark._auto.files.writers.arrays import MappedArrays
 from seamark._auto.files.writers.first_versions import FirstVersions
 from seamark._auto.files.writers.last_versions import LastVersions
-from seamark._auto.files.writers.open_files import mapped_for_writing, open_for_writing
+from seamark._auto.files.writers.open_files import mapped_for_writing, open_for_writing, writable_descriptors
 from seamark._auto.files.writers.rewrites import Rewrites
 from seamark._auto.files.writers.streams import Streams
 from seamark._auto.files.writers.updates import Access, FileUpdates
@@ -67,6 +67,8 @@ class Writers:
         self._made = {path for path, each in journal.first.items() if each.is_new}
         self._emptied, self._read_in_steps, self._ignored = set[str](), set[str](), set[str]()
         self._inherited, self._mapped, self._mapped_at = set(open_for_writing()), set[str](), -math.inf
+        self._left_open = set[tuple[int, str]]()
+        """The descriptors that a library has left on files which the script then opens itself, as after ``mkstemp``."""
         self._position = position
         self._thread = 0
         self._trains_since = self._resumed_from = math.inf
@@ -97,6 +99,9 @@ class Writers:
     def before_update(self, path: str, access: Access, *, empties: bool) -> None:
         """Notes that the script opens a file which it may change in place, or keep open."""
         self._aside.before_change(path)
+        if os.path.basename(path) in self._ignored and not self.streams.has_seen(path):
+            held = writable_descriptors()
+            self._left_open = {each for each in held if each in self._left_open or each[1] == path}
         self.streams.before_open(path, empties=empties)
         if empties:
             self.note_emptied(path)
@@ -232,7 +237,7 @@ class Writers:
     def _held(self) -> dict[str, int]:
         if time.monotonic() > self._mapped_at + MAPPINGS_EVERY:
             self._mapped, self._mapped_at = mapped_for_writing() - open_for_writing().keys(), time.monotonic()
-        held = dict.fromkeys(self._mapped, os.O_RDWR) | open_for_writing()
+        held = dict.fromkeys(self._mapped, os.O_RDWR) | open_for_writing(self._left_open)
         return {path: flags for path, flags in held.items() if not NO_OUTPUT.search(path)}
 
     def _may_be_streams(self, held: dict[str, int]) -> dict[str, int]:

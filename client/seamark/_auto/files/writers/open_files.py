@@ -6,6 +6,7 @@ import contextlib
 import fcntl
 import os
 import re
+from collections.abc import Collection
 
 from seamark._auto.files.spelling import respelled
 
@@ -13,17 +14,22 @@ _SHARED_MAPPING = re.compile(rb" rw.s [^/\n]*(/[^\n]*)")
 _NO_FILE = re.compile(r"^(?!/)|^/(dev|proc|sys)/|^/memfd:| \(deleted\)$")
 
 
-def open_for_writing() -> dict[str, int]:
-    """Returns the path and the flags of each file with a writable descriptor, except stdout and stderr."""
+def open_for_writing(without: Collection[tuple[int, str]] = ()) -> dict[str, int]:
+    """Returns the path and the flags of each file with one of the `writable_descriptors` that is not in ``without``."""
+    return {path: flags for (number, path), flags in writable_descriptors().items() if (number, path) not in without}
+
+
+def writable_descriptors() -> dict[tuple[int, str], int]:
+    """Returns the flags of each writable descriptor except stdout and stderr, by its number and its file."""
     found = {}
     with contextlib.suppress(OSError):
         for number in map(int, os.listdir("/proc/self/fd")):
             try:
                 if number > 2 and (flags := fcntl.fcntl(number, fcntl.F_GETFL)) & os.O_ACCMODE != os.O_RDONLY:
-                    found[os.readlink(f"/proc/self/fd/{number}")] = flags
+                    found[number, os.readlink(f"/proc/self/fd/{number}")] = flags
             except OSError:  # The descriptor was closed meanwhile.
                 continue
-    return {respelled(path): flags for path, flags in found.items() if not _NO_FILE.search(path)}
+    return {(number, respelled(path)): flags for (number, path), flags in found.items() if not _NO_FILE.search(path)}
 
 
 def mapped_for_writing() -> set[str]:
