@@ -163,6 +163,14 @@ LATER = {
         "miner.report()",
         "miner.scores[step] += 1",
     ),
+    "persistent workers": (
+        "class Visited(torch.utils.data.Dataset):\n    def __len__(self):\n        return 2\n"
+        "    def __getitem__(self, index):\n        self.visits += 1\n        return self.visits[0].clone()\n"
+        "visited = Visited()\nvisited.visits = torch.zeros(300_000)\n"
+        "loader = torch.utils.data.DataLoader(visited, 2, num_workers=1, persistent_workers=True)",
+        "for batch in loader:\n    show(batch)",
+        "pass",
+    ),
 }
 STEPS = """\
 for step in range(4):

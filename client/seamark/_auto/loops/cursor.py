@@ -29,6 +29,7 @@ from seamark._engine.lifecycle import Lifecycle
 from seamark._state.census.iterators import Taker
 from seamark._state.encoding import from_bytes, to_bytes
 from seamark._state.first_weights import Stretch
+from seamark._state.loaders.process_loaders import watch_omitted_workers
 from seamark._state.schema import Metadata, PackedState, entries
 from seamark._state.tracked_state import does_not_fit
 from seamark._state.unchanged import UnchangedTensors
@@ -166,6 +167,7 @@ class Cursor:
 
     def _note_omitted(self, level: Level) -> None:
         level.omitted = self.state.variables.omitted if self.state.variables else None
+        level.omitted_workers = watch_omitted_workers()
         level.checked_after = None
 
     def _check_tops(self, levels: Sequence[Level]) -> None:
@@ -178,7 +180,8 @@ class Cursor:
             level.checked_after = len(level.ended)
             around = {each.site for each in self._levels[: self._levels.index(level) + 1]}
             with contained():
-                if not check_top(level.site, set(self._sites()) - around, variables, level.omitted):
+                omitted = variables.named(level.omitted) | level.omitted_workers()
+                if not check_top(level.site, set(self._sites()) - around, omitted):
                     self._unrepeatable.add(level.site)
 
     def stretch_in(self, level: Level, ended: int = 0) -> Stretch:

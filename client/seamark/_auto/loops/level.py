@@ -118,6 +118,7 @@ class Level:
         entry, top: the small values of the state before the loop's header was evaluated, and before the current
             iteration. None before the first update, because a restarted process then has the same values anyway.
         omitted: the variables that ``top`` lacks; None if it needs no check.
+        omitted_workers: names the loaders that were used since ``top``, which lacks the changes of their workers.
         checked_after: the number of ``ended`` loops at the latest check of the code before the running inner loop.
         variables: only the small variables, saved instead of ``top``. They suffice to repeat the last iteration.
         has_older_variables: whether ``variables`` is from an earlier iteration, because the current one was not known
@@ -135,6 +136,7 @@ class Level:
         self.entry: bytes | None = None
         self.top: bytes | None = None
         self.omitted: Omitted | None = None
+        self.omitted_workers: Callable[[], dict[int, str]] = dict
         self.checked_after: int | None = None
         self.variables: dict[str, Any] | None = None
         self.ended: list[bytes] = []

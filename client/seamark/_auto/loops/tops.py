@@ -6,7 +6,7 @@ the setup. If the code may read any of it, only a state from the start of the ep
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 
 import torch
 
@@ -16,17 +16,15 @@ from seamark._state.known_losses import note_obstacle
 from seamark._state.variables import scopes
 from seamark._state.variables.kinds import attributes_of, restarts_at_iter
 from seamark._state.variables.reach import Readings
-from seamark._state.variables.variables import Omitted, Variables
 
 
-def check_top(site: Site, inner: Iterable[Site], variables: Variables, omitted: Omitted) -> bool:
+def check_top(site: Site, inner: Iterable[Site], omitted: Mapping[int, str]) -> bool:
     """Notes an obstacle and returns False if the running iteration of a loop may have read state that is not kept.
 
     Args:
         site: the loop.
         inner: the training loops inside of it, whose steps don't count.
-        variables: the script's variables.
-        omitted: what the small values from the start of the iteration lack.
+        omitted: the names of the objects that the small values from the start of the iteration lack, by their ids.
     """
     steps = [(each.file, each.lines) for each in inner]
     reach = Readings(lambda file, line: not any(file == own and line in lines for own, lines in steps))
@@ -34,7 +32,7 @@ def check_top(site: Site, inner: Iterable[Site], variables: Variables, omitted: 
         reach.add(code, present, lines)
     # Any other way to take the items of such a loader begins a new pass.
     read = {number for number, thing in reach.read.items() if reach.calls_next or not restarts_at_iter(thing)}
-    names = [name for number, name in variables.named(omitted).items() if number in read]
+    names = [name for number, name in omitted.items() if number in read]
     names += _optimizers_in(reach)
     if names:
         cause = f"{min(names)} as it was at the top of the loop at {site}"

@@ -22,7 +22,7 @@ from seamark._state.loaders.counters import put_back_counters, put_back_shared_e
 from seamark._state.loaders.endless import EndlessPass, living_loaders
 from seamark._state.loaders.orders import put_back_orders
 from seamark._state.loaders.passes import Pass, kind_of_loader, taking_passes, without_batch_size
-from seamark._state.loaders.workers import States, Workers, without_changes
+from seamark._state.loaders.workers import CHANGES, States, Workers, without_changes
 from seamark._state.random_numbers import put_back_random_numbers
 from seamark._state.variables.kinds import attributes_of
 from seamark._torch import data_loader
@@ -51,6 +51,8 @@ class _Known:
         """The id of the loader's pass and the number of batches that it had yielded, at the last snapshot."""
         self.is_stale = False
         """Whether a state was restored since the loader's last batch, so that its workers are out of date."""
+        self.has_large_changes = False
+        """Whether `workers_in_brief` leaves out changes of its workers."""
 
     def progress(self) -> tuple[int, int]:
         found = data_loader.watcher_of(data_loader.persistent_iterator(self.loader()))
@@ -98,6 +100,7 @@ def running_workers() -> list[tuple[Any, ...]]:
         # To wait for a loader from which each step takes a batch would undo its loading ahead.
         if watcher and (watcher.has_ended or known.counted == before or known.counted[0] != before[0]):
             states = watcher.workers.settled_states(iterator)
+        known.has_large_changes = any(len(each.get(CHANGES, b"")) > BRIEF_BYTES for each in states.values())
         found.append((*known.name, data_loader.seed_of(iterator), states))
     return found + [
         tuple(saved) for saved, owners in _unclaimed if not owners or any(owner() is not None for owner in owners)
@@ -107,6 +110,23 @@ def running_workers() -> list[tuple[Any, ...]]:
 def workers_in_brief() -> list[tuple[Any, ...]]:
     """Returns `running_workers` without large changes in their datasets, for a record that any step may make."""
     return [(*others, without_changes(states, above=BRIEF_BYTES)) for *others, states in running_workers()]
+
+
+def watch_omitted_workers() -> Callable[[], dict[int, str]]:
+    """Watches the loaders whose workers lack their changes in the latest `workers_in_brief`.
+
+    The result names those that have yielded batches since, outside of a training loop, by their ids.
+    """
+    watched = [(number, known, known.progress()) for number, known in _known.items() if known.has_large_changes]
+
+    def used() -> dict[int, str]:
+        return {
+            number: f"the {type(loader.dataset).__name__} in the workers of a loader"
+            for number, known, progress in watched
+            if (loader := known.loader()) is not None and known.progress() != progress and not known.has_owner()
+        }
+
+    return used
 
 
 def expect_workers(saved: Sequence[tuple[Any, ...]] | None) -> None:
