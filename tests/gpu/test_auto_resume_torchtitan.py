@@ -118,8 +118,8 @@ def test_an_update_that_runs_no_hooks_has_snapshots_and_keeps_its_learning_rates
     """The recipe imitates a CUDA graph, which simulated GPUs lack. It has no checkpointer."""
     terminal = train_with_faults(home, "backward:4,update:8", titan("captured_optimizer"), *PRELOAD, timeout=600.0)
     check_same_training(home / "out", train_plainly(home / "plain", titan("captured_optimizer")))
-    # By default, each rank of torchtitan writes a log with the time in its name.
-    assert (count_notes(terminal), terminal.count("the run keeps its output")) == (2, 1), terminal
+    # By default, each rank of torchtitan writes a log with the time in its name. That needs no note.
+    assert count_notes(terminal) == 1, terminal
     assert "CUDA graphs (not tested), torch.compile (not tested):" in next(home.rglob("rank_0.log")).read_text()
 
 

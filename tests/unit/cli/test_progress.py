@@ -235,6 +235,8 @@ class Terminal:
         elif event == "step":
             self.incidents[-1] = incident(number, repeated_steps=0)
             self.hear(recovered=number)
+        elif event == "stop":
+            self.hear(state="RESTARTING")
         elif event == "wait":
             self.now += VERDICT_WAIT
             self.hear()
@@ -262,6 +264,9 @@ RESUMED, LOST = "resumed from step 80", "resumed from step 80; lost 2.0 s"
         ("kill step next_loop end", ["resumed from step 7; lost 2.0 s; next_loop"]),
         ("kill step kill", [LOST]),
         ("kill same kill step second", [f"{RESUMED}; same", f"{LOST}; second"]),
+        ("kill same kill", [f"{RESUMED}; same"]),
+        ("kill same stop", [f"{RESUMED}; same"]),
+        ("kill same stop step end", [f"{RESUMED}; same"]),
         ("kill step end", [LOST]),
         ("kill end", [RESUMED]),
         ("kill same end", [f"{RESUMED}; same"]),

@@ -357,6 +357,25 @@ def test_the_same_early_error_at_the_second_start_ends_the_job(first: Any, secon
     assert bench.job.state == ("STOPPING" if hopeless else "RESTARTING")
 
 
+def test_the_failure_that_ends_a_job_announces_no_restart() -> None:
+    bench = Bench(policy="any-failed", max_restarts=10)
+    bench.run(wrapped=False)
+    announced = 0
+    while bench.job.state not in ENDED:
+        bench.now += 100.0
+        bench.core.nodes["n0"].last_beat = bench.now
+        bench.send(JobProgress("job", {}, {}, reached=Reached(steps=3)))
+        end_process(bench, 0, 1, RAISED)
+        announced += bench.job.texts.sentence.endswith("all workers are restarted")
+        bench.all_stopped()
+        if bench.job.state == "STARTING":
+            bench.start_workers()
+        else:
+            bench.all_stopped()
+    assert bench.job.ending.result.startswith("4 failures without progress")
+    assert announced == bench.job.process_restarts == 3
+
+
 @pytest.mark.parametrize(
     ("lives", "hopeless"),
     [

@@ -20,7 +20,7 @@ from seamark._auto.run.ending import ENDED, Ending
 from seamark._auto.sync.disks import disk_of
 from seamark._auto.sync.of_run import Travel
 from seamark._base.shown_paths import shown_path
-from seamark._worker.connection.notices import some, tell_user
+from seamark._worker.connection.notices import some, tell_detail
 from seamark._worker.host import launched
 from seamark._worker.host.host_memory import HostMemory
 
@@ -49,7 +49,7 @@ class Finishing:
         # With a dated log per rank, a large job would use up its notes, and leave no room for warnings.
         shared = [link for link in links if os.path.isdir(link) or not self.record.rank]
         if first := tuple(dict.fromkeys(shown_path(self.outputs.links[link]) for link in shared)):
-            tell_user(f"the run keeps its output under the names from before the restart: {some(first, ', ')}", first)
+            tell_detail(f"the run keeps its output under the names from before the restart: {some(first, ', ')}")
         return links
 
     def end_rank(self, trainings: Sequence[TrainingStarted], links: list[str], *, may_start_ranks: bool) -> None:

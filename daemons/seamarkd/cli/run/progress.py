@@ -253,6 +253,8 @@ class Verdicts:
         """Like ``_checks``, what is not printed yet, each with the time until which it may wait."""
         self._unjudged: set[int] = set()
         """The incidents whose resume was printed without its verdict."""
+        self._overtaken: set[int] = set()
+        """The incidents whose resume was printed without its cost, because the next failure came first."""
 
     @property
     def due_at(self) -> float:
@@ -270,7 +272,8 @@ class Verdicts:
 
     def hold(self, lines: list[Resumed], now: float) -> None:
         """Takes the lines of `Recoveries`."""
-        self._held += [(resumed, now + VERDICT_WAIT if resumed.step else now) for resumed in lines]
+        new = [resumed for resumed in lines if resumed.incident not in self._overtaken]
+        self._held += [(resumed, now + VERDICT_WAIT if resumed.step else now) for resumed in new]
 
     def due(self, status: JobStatus, reported: int, now: float) -> list[Text]:
         """Returns the lines to print now. No line of `Recoveries` will come for the incidents up to ``reported``."""
@@ -287,8 +290,11 @@ class Verdicts:
                     self._unjudged.add(resumed.incident)
                 lines.append((resumed.incident, of_job(status, line)))
         for check, until in self._checks.copy():
-            if check.incident <= reported or has_ended or now >= until:
+            has_failed_again = status.state == "RESTARTING" or status.incidents > check.incident
+            if check.incident <= reported or has_ended or has_failed_again or now >= until:
                 self._checks.remove((check, until))
+                if has_failed_again and check.verdict.outcome not in (DIFFERS, FELL_BACK):
+                    self._overtaken.add(check.incident)
                 is_warning = check.verdict.outcome == DIFFERS
                 is_late = check.incident in self._unjudged
                 line = check.verdict.text if is_late and not is_warning else verdict_line(check.verdict)

@@ -379,7 +379,9 @@ class Lifecycle:
             worked = job.steps.last_at > began or now - began >= SHORT_LIFE
             job.restart.failed_starts = 0 if worked else job.restart.failed_starts + 1
         job.restart.reason = sentence
-        if is_quiet or lacks_reason(job):
+        # Only the stop shows whether the job starts again.
+        may_end = after_fault and job.restart.progress.is_last_try(job.generation)
+        if is_quiet or may_end or lacks_reason(job):
             job.texts.begin(IS_STOPPING)
         else:
             job.texts.say(sentence)

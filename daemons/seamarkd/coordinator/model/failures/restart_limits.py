@@ -264,6 +264,10 @@ class Progress:
             return "replace"
         return "end" if own[-1] > own[OWN_FAULTS - 1] else "go-on"
 
+    def is_last_try(self, generation: int) -> bool:
+        """Whether another exception, hang or crash of this generation ends the job, unless it has made progress."""
+        return sum(fault.kind == "own" and fault.run.generation < generation for fault in self.faults) >= OWN_FAULTS
+
     def start_failed(self, who: str, start: Hashable, error: str, lived: float) -> str:
         """Records a process exit before any rank's first step, and decides whether another start could help.
 
