@@ -211,6 +211,8 @@ class FitLoop:
         self._batches: Iterator[Any] | None = None
         self._first_index = 0
         """The index of the epoch's first batch, above 0 if Lightning resumed from its own checkpoint."""
+        self._first_progress: dict[str, Any] | None = None
+        """The trainer's counters at that batch. A stream may take its seed from them."""
         self._saved: Mapping[str, Any] | None = None
         """The data that `_beside` stored with the restored state, until the loop reaches the saved position."""
         self._epoch_begin: dict[str, Any] = {}
@@ -372,10 +374,14 @@ class FitLoop:
         trainer, adapter, saved = self._trainer, self._adapter, self._saved
         if self._batches is None and saved is None:
             self._first_index = inside.next_batch_index(trainer)
+            self._first_progress = self._progress.packed()
             self._batches = adapter.epoch(self._loaders.of_epoch(None), trainer.current_epoch)
         elif saved is not None:
             self._first_index = rescaled(saved["first_index"], saved["batch size"], self._batch_size())
+            self._first_progress = saved.get("first progress")
+            self._progress.load(self._first_progress or saved["progress"])
             self._batches = adapter.epoch(self._loaders.of_epoch(saved["loaders"]), trainer.current_epoch)
+            self._progress.load(saved["progress"])
             # With another number of ranks or another batch size, this is not the saved count.
             done = self._first_index + adapter.passed_batches
             self._load(is_last=True)
@@ -443,6 +449,7 @@ class FitLoop:
             "first hyperparameters": self._first_hyperparameters,
             "files": self._files.packed(),
             "first_index": self._first_index,
+            "first progress": self._first_progress,
             "batch size": self._batch_size(),
         }
 

@@ -295,6 +295,26 @@ def test_a_step_with_accumulation_is_repeated_as_a_whole(caplog):
     assert not notes(caplog)
 
 
+class SeededByStep(IterableDataset):
+    def __init__(self, model):
+        self.model = model
+
+    def __iter__(self):
+        generator = torch.Generator().manual_seed(self.model.global_step)
+        return (torch.rand(2, generator=generator) for _ in range(8))
+
+
+class Streaming(Model):
+    def train_dataloader(self):
+        return DataLoader(SeededByStep(self), 2)
+
+
+def test_a_stream_that_takes_its_seed_from_the_global_step_continues(caplog):
+    script = script_with(model=Streaming, data=tuple, limit_val_batches=0)
+    assert compare(script, ("on_train_batch_end", 3), ("on_train_batch_start", 6), ("on_train_batch_start", 7)) == 1
+    assert not notes(caplog)
+
+
 class Remembering(Model):
     def __init__(self):
         super().__init__()
