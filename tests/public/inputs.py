@@ -169,6 +169,15 @@ def shards(data: Path) -> None:
     subprocess.run(["energon", "prepare", data / "shards", *options, "--field-map", fields], check=True)
 
 
+def defects(data: Path) -> None:
+    """The images, and the mask of a defect for each one in ``val/0``."""
+    images(data)
+    mask = Image.fromarray(np.pad(np.full((32, 32), 255, np.uint8), 16))
+    (data / "images/masks").mkdir(exist_ok=True)
+    for image in (data / "images/val/0").iterdir():
+        mask.save(data / "images/masks" / image.name)
+
+
 def coco(data: Path) -> None:
     """Images with one box each, as Roboflow exports them in the format of COCO."""
     chance = np.random.default_rng(0)

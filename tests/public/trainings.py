@@ -119,7 +119,15 @@ def crowded(requirements, words, *more, **options) -> Training:
 TRAININGS = {
     "energon": with_lost_host("megatron-energon==8.0.0", PROGRAMS / "with_energon.py", inputs.shards),
     "rfdetr": with_lost_host("rfdetr[train]==1.11.2 torch==2.6.0", PROGRAMS / "with_rfdetr.py", inputs.coco, "output"),
-    "anomalib": with_lost_host("anomalib==2.9.0 torch==2.6.0", PROGRAMS / "with_anomalib.py", inputs.images),
+    # Under torchrun, its ranks race for a link. As a program, which "python3" makes it, it launches them itself.
+    "anomalib": Training(
+        "anomalib==2.9.0 torch==2.6.0",
+        f"python3 {PROGRAMS}/with_anomalib.py",
+        inputs.defects,
+        moves=True,
+        loses_host=True,
+        crowded=False,
+    ),
     "pyannote": with_lost_host(
         "pyannote.audio==4.2.0", PROGRAMS / "with_pyannote.py", inputs.meetings, "lightning_logs"
     ),
