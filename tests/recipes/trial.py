@@ -31,7 +31,6 @@ from recipes.wide_data import other_batches
 
 OF_CHANGES = r"edited|changed"
 OF_CUT_SAVES = r"the run resumes from step \d+, because a host lacks the files of step \d+"
-OF_LAUNCHERS = r"Restarts are faster if Seamark starts the ranks"
 OF_FINISHED = r"has finished training \d+ of this command, which is left out"
 SECOND_RESUME = "differs slightly, so the run resumes again"
 PROGRESS = re.compile(
@@ -316,8 +315,6 @@ def _needless_warnings(plain: Path, job: Path, recipe: Recipe, outcome: Outcome)
         topics.append(OF_CHANGES)
     if recipe["cut_save"] != "no":
         topics.append(OF_CUT_SAVES)
-    if recipe["shell"] != "no":
-        topics.append(OF_LAUNCHERS)
     if recipe["shell"] == "in_a_row" and {"sigterm", "vanish"} & {*failure_kinds(recipe)}:
         topics.append(OF_FINISHED)
     if records(job, "oom-kills") or records(job, "killed-writes-*") or {"kill", "vanish"} & {*failure_kinds(recipe)}:

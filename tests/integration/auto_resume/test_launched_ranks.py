@@ -41,8 +41,7 @@ def steps_of(home: Path, name: str) -> list[int]:
 def test_a_nested_torchrun_in_a_pipe(tmp_path: Path) -> None:
     # The pipe hides each failure of torchrun from the shell.
     command = [*TORCHRUN, "--standalone", "--local-addr", "127.0.0.1", "--nproc-per-node", "2", *map(str, CUSTOM_LOOP)]
-    terminal = check_kills_and_sigterm(tmp_path, ["sh", "-c", f"{shlex.join(command)} 2>&1 | cat"])
-    assert "faster if Seamark starts the ranks" in terminal
+    check_kills_and_sigterm(tmp_path, ["sh", "-c", f"{shlex.join(command)} 2>&1 | cat"])
 
 
 @pytest.mark.long
@@ -71,8 +70,7 @@ def test_each_spawned_rank_keeps_the_dated_log_that_it_opens_before_it_has_a_gro
 def test_accelerate_launch(tmp_path: Path) -> None:
     # This is the way in which it starts several processes itself. The script then chooses the processor.
     options = ["--multi_gpu", "--num_processes", "2", "--main_process_port", str(free_ports(1)[0])]
-    terminal = check_kills_and_sigterm(tmp_path, ["accelerate", "launch", *options, WITH_TRANSFORMERS])
-    assert "faster if Seamark starts the ranks" in terminal
+    check_kills_and_sigterm(tmp_path, ["accelerate", "launch", *options, WITH_TRANSFORMERS])
 
 
 @pytest.mark.long

@@ -27,7 +27,7 @@ from seamark._protocol.messages import RankLaunched
 from seamark._worker.activity import progress
 from seamark._worker.activity.canaries import forget_worker_page
 from seamark._worker.activity.progress import PROGRESS_FD, ListedRank, ProgressPage
-from seamark._worker.connection.notices import hand_over, tell_user
+from seamark._worker.connection.notices import hand_over
 from seamark._worker.host.host_memory import MEMFD_NAME, HostMemory, host_memory
 from seamark._worker.host.rank_sets import SIDE_PROCESS, RankSets
 from seamark._worker.shell.link import HolderLink, RankJoined, follow_worker
@@ -38,10 +38,6 @@ RECORD = "record "
 TOKEN_KEY = "seamark/launched ranks"
 TEMPORARY_SCRIPT = re.compile(r"_?te?mp(_|(?=\w{8}\.))\w{8,}\.py")
 TOO_MANY = f"more than {progress.MOST_LAUNCHED} ranks were started below one worker"
-FASTER_RESTART = (
-    "a failure restarts the launcher, with all its imports. Restarts are faster if Seamark starts the ranks itself: "
-    "see docs/start/launchers.md"
-)
 
 
 class Worker(NamedTuple):
@@ -212,7 +208,9 @@ def begin_training() -> str:
 
 
 def _join(worker: Worker) -> str:
-    page, command, (rank, ranks) = _page_of(worker), checksum_of(sys.argv), _place()
+    page = _page_of(worker)
+    command = checksum_of(sys.argv)
+    rank, _ = _place()
     # A forked process has the descriptors of the worker itself.
     os.environ.pop(MEMORY_FD, None)
     os.environ.pop(PROGRESS_FD, None)
@@ -248,8 +246,6 @@ def _join(worker: Worker) -> str:
     # The agent reads the list before it answers.
     hand_over(RankLaunched)
     os.register_at_fork(after_in_child=_forget)
-    if rank == 0 and ranks > 1 and _has_external_launcher(ranks):
-        tell_user(FASTER_RESTART)
     return ""
 
 
@@ -259,12 +255,6 @@ def _tell_holder(number: int) -> None:
         pid, address = os.environ[STAND_IN].split()
         with contextlib.suppress(OSError), contextlib.closing(HolderLink.connect(address)) as holder:
             holder.ask(RankJoined(int(pid), number))
-
-
-def _has_external_launcher(ranks: int) -> bool:
-    """Whether the ranks are configured by torchrun's environment variables, so that Seamark could start them."""
-    multiprocessing = sys.modules.get("multiprocessing")
-    return os.environ.get("WORLD_SIZE") == str(ranks) and not (multiprocessing and multiprocessing.parent_process())
 
 
 def _forget() -> None:
