@@ -52,7 +52,10 @@ def _is_of_kind(outputs: Outputs, path: str, kind: FileKind) -> bool:
         case FileKind.EMPTY_FOLDER:
             return _is_of_kind(outputs, path, FileKind.FOLDER) and not os.listdir(path)
         case FileKind.SYMLINK:
-            return outputs.hidden.is_only_made_earlier(path) and os.path.islink(path)
+            return path in journal.first and path not in outputs.hidden.made_again and os.path.islink(path)
+        case FileKind.SETUP_SYMLINK:
+            is_of_setup = path in journal.first and not journal.is_changed_after(path, 0)
+            return is_of_setup and os.path.islink(path) and not outputs.is_link(path)
         case FileKind.SCRIPT_STATE:
             return outputs.script_resumes_itself
     is_earlier = bool(journal.trainings) and path not in outputs.written and os.path.lexists(path)

@@ -331,6 +331,15 @@ class Outputs:
         """Whether ``path`` is a symlink that Seamark created instead of the script's file or directory."""
         return path in self.links or (path in self.journal.first and self.journal.first[path].kind == "link")
 
+    def lasting_target(self, link: str, target: str) -> str:
+        """Returns the ``target`` of the script's symlink, without a detour through a name that goes at the end."""
+        folder = os.path.dirname(link)
+        path = os.path.normpath(os.path.join(folder, target))
+        if not any(map(self.is_link, (path, *ancestors(path)))):
+            return target
+        first = spelling.spelled(path)
+        return first if os.path.isabs(target) else os.path.relpath(first, folder)
+
     def first_names(self) -> dict[str, str]:
         """Maps the new names that the ranks have given to earlier outputs to the first names."""
         events = only(Wrote, self._record.read()) if self.journal.first else []

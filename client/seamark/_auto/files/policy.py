@@ -77,6 +77,8 @@ class FileKind(Enum):
     EMPTY_FOLDER = auto()
     SYMLINK = auto()
     """A symlink that only an earlier attempt has created so far."""
+    SETUP_SYMLINK = auto()
+    """A symlink that the setup code has made, and that no later stage has changed."""
     EARLIER = auto()
     SCRIPT_STATE = auto()
     """Any path of a script that resumes from its own checkpoint, because Seamark has no newer state."""
@@ -161,6 +163,7 @@ ROWS = (
     PolicyRow(_SAME_WEIGHTS, FileKind.CONFIGURATION_COPY, _OVERWRITE, Action.DIVERT),
     PolicyRow((RunPhase.REPEATED_AFTER_LOOP,), FileKind.RESULT, (Operation.WRITE, Operation.SAVE), Action.DIVERT),
     # Outputs are not removed, unless a loop rotates its own, as it did when it first ran.
+    PolicyRow((RunPhase.REPEATED_SETUP,), FileKind.SETUP_SYMLINK, (Operation.REMOVE,), Action.PASS),
     PolicyRow(REPEATED_CODE, FileKind.UPDATED, (Operation.REMOVE,), Action.SET_ASIDE),
     PolicyRow(REPLAY, FileKind.LATER_OUTPUT, _TAKE_AWAY, Action.SKIP),
     PolicyRow(REPLAY, FileKind.STATE_FOLDER, _TAKE_AWAY, Action.SKIP),

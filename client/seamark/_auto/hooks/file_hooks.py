@@ -418,7 +418,7 @@ def _symlink(run: ScriptRun, original: Original, src: Any, dst: Any, *more: Any,
         os.unlink(path)
     outputs.hidden.make_again(path)
     if action is Action.PASS:
-        original(src, dst, *more, **named)
+        original(outputs.lasting_target(path, os.fsdecode(src)), dst, *more, **named)
         outputs.add(path, "text", is_new=True)
         outputs.note_sighting(path, "linked")
 

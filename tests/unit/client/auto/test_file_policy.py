@@ -28,6 +28,7 @@ CASES = {
     "a repeated step creates the folder of its checkpoint": "TRAINING FOLDER MAKE_FOLDER SKIP",
     "a step creates the empty folder that says that it has failed": "TRAINING FOLDER+EMPTY_FOLDER MAKE_FOLDER PASS",
     "setup creates the symlink latest again": "REPEATED_SETUP SYMLINK MAKE_LINK SKIP",
+    "setup first removes that symlink": "REPEATED_SETUP EARLIER+RECENT+SYMLINK+SETUP_SYMLINK REMOVE PASS",
     "setup opens a table for appending": "REPEATED_SETUP EARLIER EXTEND APPEND",
     "setup would empty its log": "REPEATED_SETUP EARLIER+LOG REOPEN APPEND",
     "a step empties its log": "TRAINING EARLIER+LOG REOPEN PASS",

@@ -80,6 +80,28 @@ def test_a_repeated_step_replaces_the_symlink_to_the_last_checkpoint(trial, tmp_
     check_same_tree(trial, tmp_path, script, kills=(9,))
 
 
+@pytest.mark.parametrize("left", [None, "runs/other"], ids=["on a new machine", "after another rank's"])
+def test_a_set_up_points_its_symlink_to_the_runs_folder_again(trial, tmp_path, script, left):
+    link = "os.path.islink('latest') and os.unlink('latest'); os.symlink(out, 'latest')"
+    write(script, f"os.makedirs(out := f'runs/{{time.time_ns()}}'); {link}", end=SAVE)
+    assert trial(tmp_path, script, kill_at=13) == KILLED
+    first = (tmp_path / "latest").readlink()
+    (tmp_path / "latest").unlink()
+    if left:
+        (tmp_path / "latest").symlink_to(left)
+    assert trial(tmp_path, script) == 0
+    assert (tmp_path / "latest").readlink() == first
+
+
+@pytest.mark.parametrize(("end", "last"), [("pass", "out"), ("point_to(f'{epoch}.pt')", "2.pt")], ids=["once", "again"])
+def test_a_set_up_replaces_the_symlink_of_an_earlier_run(trial, tmp_path, script, end, last):
+    (tmp_path / "latest").symlink_to("earlier")
+    point_to = "def point_to(target): os.unlink('latest'); os.symlink(target, 'latest')"
+    write(script, f"{point_to}\nos.makedirs(out := 'out'); point_to(out)", end=f"{SAVE}; {end}")
+    assert [trial(tmp_path, script, kill_at=13), trial(tmp_path, script)] == [KILLED, 0], read(tmp_path)
+    assert (tmp_path / "latest").readlink().name == last
+
+
 def test_a_repeated_step_renames_a_symlink_to_its_folder_into_place(trial, tmp_path, script):
     save = "os.makedirs(f'out/{epoch}', exist_ok=True); torch.save(total, f'out/{epoch}/a.pt')"
     link = "os.symlink(str(epoch), 'out/new'); os.replace('out/new', 'out/last')"
