@@ -6,6 +6,7 @@ import os
 import pytest
 
 from seamark._auto.files.versions import FirstReads
+from seamark._auto.phases import RunPhase, ScriptPosition
 from seamark._auto.record.events import RunRecord
 
 
@@ -22,9 +23,11 @@ def test_a_replaced_file_keeps_the_version_that_was_read(tmp_path, monkeypatch, 
     best = tmp_path / "best.pt"
     best.write_text("first fold")
     reads = FirstReads(record)
-    reads.before_read(str(best), 2)
+    position = ScriptPosition(RunPhase.AFTER_LOOP)
+    position.stage = 2
+    reads.before_read(str(best), position, is_checkpoint=True)
     reads.before_change(str(best), is_in_place=False)
     best.unlink()
     best.write_text("second fold")
-    with open(FirstReads(record).before_read(str(best), 2)) as kept:
+    with open(FirstReads(record).before_read(str(best), position, is_checkpoint=True)) as kept:
         assert kept.read() == "first fold"

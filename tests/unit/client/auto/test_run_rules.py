@@ -67,7 +67,7 @@ def test_the_record_is_bounded():
     assert len(record.read()) == MOST_PATHS
 
 
-def test_the_dated_logs_of_many_ranks_get_one_note(tmp_path, caplog):
+def test_the_dated_logs_of_many_ranks_are_linked_without_a_warning(tmp_path, caplog):
     for rank in range(4):
         (first := tmp_path / f"{rank}.monday.log").write_text(str(rank))
         record = RunRecord({})
@@ -76,8 +76,7 @@ def test_the_dated_logs_of_many_ranks_get_one_note(tmp_path, caplog):
             new := str(tmp_path / f"{rank}.tuesday.log"), str(first)
         )
         assert os.path.samefile(new, first)
-    (note,) = [record.message for record in caplog.records if record.levelname == "WARNING"]
-    assert "0.monday.log" in note
+    assert not [record.message for record in caplog.records if record.levelname == "WARNING"]
 
 
 @pytest.mark.parametrize("kind", ["text", "directory"])

@@ -354,7 +354,8 @@ def test_a_new_world_size_skips_no_sample_and_reports_the_repeated_ones(
             position = stream.position()
     assert sorted(set(seen)) == MANY
     assert len(seen) == len(MANY) + repeated
-    assert f"from {before} to {after}: in epoch 0 of live.data(), {repeated or 'no'} samples are rep" in caplog.text
+    warning = f"from {before} to {after}: in epoch 0 of live.data(), {repeated} samples are repeated"
+    assert warning in caplog.text if repeated else not caplog.text
 
 
 def test_a_rank_that_has_lost_its_position_catches_up_across_the_end_of_an_epoch(call, monkeypatch) -> None:
