@@ -3,6 +3,7 @@
 import os
 import subprocess
 import sys
+from collections import Counter
 from pathlib import Path
 
 import pytest
@@ -52,3 +53,9 @@ def test_a_resumed_run_repeats_only_the_tests_that_have_not_passed(tmp_path, pro
     (tmp_path / "test_b.py").write_text("def test_b(): pass\ndef test_c(): pass")
     assert "1 passed, 2 deselected" in run_pytest(tmp_path, *options).stdout
     assert run_pytest(tmp_path, *options).returncode == 0
+
+
+def test_no_two_files_have_one_name():
+    """pytest could not load both, as with ``--long``. The tests on GPUs always run apart from the others."""
+    files = (path for path in (ROOT / "tests").rglob("test_*.py") if not path.is_relative_to(ROOT / "tests/gpu"))
+    assert [name for name, count in Counter(path.name for path in files).items() if count > 1] == []
