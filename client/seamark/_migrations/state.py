@@ -167,7 +167,7 @@ def _loop_of_trainer(stored: tuple[bool, Stored]) -> tuple[bool, Stored]:
     is_of_lightning = "loaders" in loop and "hyperparameters" in loop
     is_of_transformers = "skipped" in loop and "history" in loop
     if is_of_lightning:
-        loop = {"batch size": None, "first hyperparameters": loop["hyperparameters"]} | loop
+        loop = {"batch size": None, "first progress": None, "first hyperparameters": loop["hyperparameters"]} | loop
         # Only 0.3.0 has saved "has_workers", because its states lack the workers themselves.
         loop["loaders"] = {"resting": {}, "has_workers": None} | loop["loaders"]
     elif is_of_transformers:

@@ -162,7 +162,7 @@ ROWS = (
     PolicyRow(_SAME_WEIGHTS, FileKind.LATER_OUTPUT, _OVERWRITE, Action.DIVERT),
     PolicyRow(_SAME_WEIGHTS, FileKind.CONFIGURATION_COPY, _OVERWRITE, Action.DIVERT),
     PolicyRow((RunPhase.REPEATED_AFTER_LOOP,), FileKind.RESULT, (Operation.WRITE, Operation.SAVE), Action.DIVERT),
-    # Outputs are not removed, unless a loop rotates its own, as it did when it first ran.
+    # Outputs are not removed, unless the setup replaces its symlink or a loop rotates its own, as when they first ran.
     PolicyRow((RunPhase.REPEATED_SETUP,), FileKind.SETUP_SYMLINK, (Operation.REMOVE,), Action.PASS),
     PolicyRow(REPEATED_CODE, FileKind.UPDATED, (Operation.REMOVE,), Action.SET_ASIDE),
     PolicyRow(REPLAY, FileKind.LATER_OUTPUT, _TAKE_AWAY, Action.SKIP),

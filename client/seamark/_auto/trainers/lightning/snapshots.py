@@ -378,7 +378,7 @@ class FitLoop:
             self._batches = adapter.epoch(self._loaders.of_epoch(None), trainer.current_epoch)
         elif saved is not None:
             self._first_index = rescaled(saved["first_index"], saved["batch size"], self._batch_size())
-            self._first_progress = saved.get("first progress")
+            self._first_progress = saved["first progress"]
             self._progress.load(self._first_progress or saved["progress"])
             self._batches = adapter.epoch(self._loaders.of_epoch(saved["loaders"]), trainer.current_epoch)
             self._progress.load(saved["progress"])
