@@ -231,7 +231,7 @@ def test_a_wrong_parent_is_refused_and_changes_nothing(home, options, edit, word
 
 def test_several_runs_in_the_place_are_listed(home):
     assert [home.run(each, kill_at=IN_SECOND_EPOCH) for each in "ab"] == [KILLED] * 2
-    assert re.search(r"starts from step 0.*, run the command with --resume-from _seamark-\w{8}\n", home.text)
+    assert re.search(r"starts from step 0\. The same script has left a state in _seamark-\w{8},", home.text)
     assert home.child() == ABORTED
     assert len(re.findall(r"_seamark-\w{8} \(step \d\)", home.text)) == 2
 
@@ -242,7 +242,7 @@ def test_edited_constants_stay_and_results_of_earlier_weights_are_restored(home)
     # The second start finds the sources of the first, but a snapshot from before the edit.
     assert [home.run(gain=0.0, kill_at=1), home.run(gain=0.0, options={"ACCEPT_DIFFERENCE": 1})] == [KILLED, 0]
     # Whether the job can go back a step for its edit depends on what was stored at the kill.
-    step = int(re.findall(r"(?:continues|resumed) from step (\d+)", home.text)[-1])
+    step = int(re.findall(r"differs from step (\d+) on", home.text)[-1])
     assert step in (IN_SECOND_EPOCH // 2 - 2, IN_SECOND_EPOCH // 2 - 1)
     rows = [line.split(",") for name in ("table", "mended") for line in read(home.path, f"out/{name}.csv").split()]
     assert [float(loss) == 0 for _, loss, _ in rows] == [False] * step + [True] * (12 - step)

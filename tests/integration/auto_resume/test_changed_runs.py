@@ -40,6 +40,8 @@ def job(home, options, arguments, events=()):
         | {"NODE_HOLD": str(home / "terminal")}
     )
     env["NODE_HOLD"] *= bool(events)
+    if any(event is kill_rank for _, event in events):
+        options = ["--verbose", *options]
     command = [*SEAMARK, "run", "--standalone", "--nproc-per-node=2", "--auto-resume", *options, SCRIPT, *arguments]
     with (terminal := home / "terminal").open("w") as log:
         process = subprocess.Popen(command, cwd=work, env=env, stdout=log, stderr=log)
@@ -63,7 +65,7 @@ def kill_rank(process, text):
 
 
 def pids(text):
-    return re.findall(r"\d+", re.search(r"pids?\b.*", text)[0])
+    return re.findall(r"\d+", re.search(r"rank 0 pid .*", text)[0])
 
 
 def files_in(directory):

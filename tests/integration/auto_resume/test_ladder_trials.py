@@ -102,7 +102,9 @@ def test_a_wrong_resume_goes_to_the_anchor_first(trial, out, script):
     assert trial(out, script, kill_at=AFTER_STEP_15, variables=variables) == KILLED
     assert [trial(out, script), trial(out, script)] == [FELL, 0], read(out)
     assert falls(out) == [Rung.ANCHOR]
-    assert updates(out) == 16 + 1 + 12
+    # The anchor of the latest epoch is written in the background, so a busy machine may have only the one before.
+    anchor = 12 if "the epoch at step 12" in read(out) else 6
+    assert updates(out) == 16 + 1 + 24 - anchor
     check_like_plain_python(trial, out, script)
 
 

@@ -18,6 +18,7 @@ pytestmark = [pytest.mark.integration, pytest.mark.proof]
 
 HEALTHY = "scaler,local,diloco,experts"
 SKIP = ("--env", "SEAMARK_BAD_STEPS=skip")
+NO_HOST = re.compile(r"or the hardware(?! of)")
 
 
 @pytest.fixture(scope="module")
@@ -79,7 +80,7 @@ def test_a_nan_in_one_shard_goes_back_and_blames_no_host(tmp_path: Path, plain: 
     run = train(tmp_path, api, "fsdp", "shard:4:2")
     assert run.digests("fsdp") == plain.digests("fsdp")
     assert "step 4 has put NaN or inf into model.layers.0.bias on rank 2, but not" in run.text
-    assert "a host that is not known" in run.text
+    assert NO_HOST.search(run.text)
 
 
 @pytest.mark.parametrize("api", size([], ["track", "live"]))
@@ -96,7 +97,7 @@ def test_two_replicas_go_back_after_a_flipped_bit_but_not_in_local_sgd(tmp_path:
     run = train(tmp_path / "flip", api, "ddp", "flip:6:1", ranks=2)
     assert run.digests("ddp") == plain.digests("ddp")
     assert "differ between the replicas on the ranks 0 and 1, but not" in run.text
-    assert "a host that is not known" in run.text
+    assert NO_HOST.search(run.text)
     run = train(tmp_path / "healthy", api, HEALTHY, "none", ranks=2)
     assert [run.digests(kind) for kind in HEALTHY.split(",")] == [plain.digests(kind) for kind in HEALTHY.split(",")]
     assert not run.incidents
@@ -124,4 +125,4 @@ def test_deepspeed_skips_a_bad_step(tmp_path: Path, kind: str) -> None:
     command = [PROGRAMS / "with_nan.py", with_deepspeed.SCRIPT, kind]
     text = train_with_faults(tmp_path, "none", command, *with_deepspeed.PRELOAD, *SKIP)
     assert "its update is skipped" in text
-    assert "a host that is not known" in text
+    assert NO_HOST.search(text)
