@@ -1,5 +1,6 @@
 """Checkpoints and the files of another project stay after a rollback, in a copy, and in a repeated pod."""
 
+import re
 import shutil
 
 import pytest
@@ -75,4 +76,5 @@ def test_from_scratch_in_a_pods_command_deletes_once(trial, tmp_path, script):
     assert read(out).count("--from-scratch deletes") == 1
     assert trial(out, script, variables={"SEAMARK_FROM_SCRATCH": f"{IN_POD}train-b 2"}) == 0
     assert read(out).count("--from-scratch deletes") == 1
-    assert "resumed from step 3" in read(out)
+    # The kill may come before the snapshot of its step is complete.
+    assert re.search(r"resumed from step [34];", read(out))
