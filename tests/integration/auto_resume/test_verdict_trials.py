@@ -46,6 +46,8 @@ TIMED_LOG = """\
 if time.time() > logged_at and step == (14 if os.getpid() == int(os.readlink("../first")) else 12):
         logged_at = time.time()
         torch.rand(1)"""
+# The passes draw from distant ranges, because two draws that happen to be close would count as noise.
+UNSEEDED = "inputs[0] += np.random.default_rng().normal(4 if os.getpid() == int(os.readlink('../first')) else 40)"
 NOTE_PROCESS = """\
 logged_at = time.time()
 if not os.path.islink("../first"):
@@ -57,7 +59,7 @@ if not os.path.islink("../first"):
     ("set_up", "step", "cause"),
     [
         pytest.param(AFTER_AN_HOUR + SIMULATOR, "inputs[0] += world.step()", "the simulator in world", id="simulator"),
-        pytest.param("", "inputs[0] += np.random.default_rng().normal(4)", "default_rng() in train.py", id="no seed"),
+        pytest.param(NOTE_PROCESS, UNSEEDED, "default_rng() in train.py", id="no seed"),
         pytest.param(NOTE_PROCESS, TIMED_LOG, "a log that was due at another step", id="timed log"),
     ],
 )
