@@ -529,7 +529,9 @@ class Follower:
             self._print(status.unsaved)
         terminated = self._signals.terminated
         code = exit_code(status, terminated=terminated, has_own_cluster=self._has_own_cluster)
-        self._show_result(status, is_preempted=status.state == "CANCELLED" and code == TERMINATED)
+        # Apart from its user, only SIGTERM and a preemption notice stop a job that runs in this command.
+        is_stopped_by_host = code == TERMINATED or (self._is_launcher and status.end_code != INTERRUPTED_BY_USER)
+        self._show_result(status, is_preempted=status.state == "CANCELLED" and is_stopped_by_host)
         done = sum(dataset.done for dataset in status.datasets)
         total = sum(dataset.total for dataset in status.datasets)
         if self._continue_hint and 0 < done < total:
