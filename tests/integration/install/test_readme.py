@@ -107,6 +107,8 @@ def test_the_cluster_trains_on_both_hosts(tmp_path_factory: pytest.TempPathFacto
         # Never a unit on the machine of the tests.
         lines = "\n".join(CLUSTER).replace("cluster-up.sh", "cluster-up.sh --no-boot")
         lines = lines.replace("gpu-01", head).replace("gpu-02", other)
+        # The reader waits for the job before the cluster goes down.
+        lines = re.sub(r"(seamark run --detach .*py)", r'seamark run --attach "$(\1)"', lines)
         (home / "hosts" / head).mkdir()
         (home / "hosts" / head / "train.py").write_text(SCRIPT)
         (home / "hosts" / head / "scripts").symlink_to(ROOT / "scripts")

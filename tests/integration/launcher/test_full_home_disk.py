@@ -165,12 +165,17 @@ def test_the_same_command_on_two_hosts_needs_no_room_either(jobs: Jobs) -> None:
     assert runs[0].text().count(NO_RECORDS) == 1, runs[0].text()
 
 
-def test_shards_still_wait_for_a_durable_ledger(jobs: Jobs) -> None:
-    run = jobs.start("--standalone", "--independent", source=SHARDS)
-    wait_said(run, "has shard 0")
+def fill_without_ballast(jobs: Jobs) -> None:
+    """Fills the disk, and takes away the reserve that the coordinator makes whenever there is room."""
     for ballast in jobs.disk.view.glob("state/**/*.ballast"):
         ballast.write_text("not Seamark's any more")
     jobs.disk.fill()
+
+
+def test_shards_still_wait_for_a_durable_ledger(jobs: Jobs) -> None:
+    run = jobs.start("--standalone", "--independent", source=SHARDS)
+    wait_said(run, "has shard 0")
+    fill_without_ballast(jobs)
     jobs.allow("first")
     wait_said(run, "can't write to the database")
     assert "has shard 2" not in run.text()
@@ -179,7 +184,7 @@ def test_shards_still_wait_for_a_durable_ledger(jobs: Jobs) -> None:
     (rows,) = json.loads(jobs.ask("manifest", "job"))["datasets"]
     assert [shard["state"] for shard in rows["shards"]] == ["DONE"] * 3
 
-    jobs.disk.fill()
+    fill_without_ballast(jobs)
     again = jobs.start("--standalone", "--independent", source=SHARDS)
     wait_said(again, "free some space")
     assert "has shard" not in again.text()

@@ -60,7 +60,7 @@ def test_a_command_for_torchrun_runs(two: Suite, scripts: Path, command: Command
         started = [
             running.enter_context(
                 subprocess.Popen(
-                    [*SEAMARK, "run", "--preload", "none", *words(command, host, port)],
+                    [*SEAMARK, "run", "--verbose", "--preload", "none", *words(command, host, port)],
                     env=two.env | {"HERE": str(scripts)},
                     cwd=scripts,
                     stdout=running.enter_context((scripts / f"out-{host}").open("w")),
