@@ -99,7 +99,8 @@ def check_stored_training(home: Path, version: str, kind: str, *, as_parent: boo
             # Since 0.6.0, a bucket also gives back the file that counts the steps.
             has_outputs = any((stored / kind).glob("*/outputs"))
             # With the script of 0.7.0, the number of a step lacks the first update: its 20 updates end in step 19.
-            saved = expected["steps_made"] + (FIRST_RELEASE[kind] == "0.7.0")
+            # That update runs again. A child keeps its line, because the parent's log with that line is not here.
+            saved = expected["steps_made"] + (FIRST_RELEASE[kind] == "0.7.0" and not as_parent)
             assert 0 < steps_made(home) == STEPS - (0 if has_outputs else saved), run.text()
             if has_outputs:
                 assert [(home / f"steps-{rank}").read_text() for rank in (0, 1)] == ["step\n" * STEPS] * 2, run.text()
