@@ -178,10 +178,12 @@ class LogCopies:
 
     def _prefixes(self, log: str) -> list[str]:
         record = self._record
-        owner = checksum((socket.gethostname(), record.portable(log)))
+        name = record.portable(log)
+        # Hosts with logs of their own may share the run's directory. In the working directory, a name is one log.
+        owners = [(folder, checksum((socket.gethostname(), name))) for folder in record.local_places[:1]]
         # A run in a bucket has no directory on this host, and a link needs the file system of its file.
-        folders = [*record.local_places[:1], record.absolute(".")]
-        return [f"{folder}/{DIRECTORY}.rotated-{owner:08x}-" for folder in folders]
+        owners.append((record.absolute("."), checksum(name)))
+        return [f"{folder}/{DIRECTORY}.rotated-{owner:08x}-" for folder, owner in owners]
 
 
 def _is_changed_after(path: str, moment: float) -> bool:
