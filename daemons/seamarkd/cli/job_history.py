@@ -16,7 +16,7 @@ from seamark._auto.record import names
 from seamark._objects.locations import any_store
 from seamark._objects.mount import Mount
 from seamark._objects.store import ObjectStore
-from seamark._protocol.messages import FaultCost, Incident, ResumeCheck
+from seamark._protocol.messages import OTHER_EXPERIMENT, STOPPED_AS_DIFFERENT, FaultCost, Incident, ResumeCheck
 from seamarkd.config.directories import standalone_directory
 from seamarkd.coordinator.storage.migrations.incidents import upgrade_incidents
 from seamarkd.errors import StateError
@@ -44,6 +44,7 @@ class PastJob(msgspec.Struct):
         continues_from: the step at which the job has resumed the state of an earlier one; 0 if it has not.
         protected_step: its last step under ``--auto-resume`` or ``track``; 0 if there is none, or it is not known.
         arguments: those of its script, as ``stored_arguments`` returns them; None if they are not known.
+        end_code: why it has ended, as in ``JobStatus``; empty if that is not known.
     """
 
     run: str
@@ -62,6 +63,7 @@ class PastJob(msgspec.Struct):
     continues_from: int = 0
     protected_step: int = 0
     arguments: list[str] | None = None
+    end_code: str = ""
     version: int = VERSION
 
     def summary(self, *, is_last: bool) -> str:
@@ -157,7 +159,9 @@ def inherited_difference(earlier: list[PastJob], step: int) -> str:
     Returns an empty string if there is none, for example because the state is from before the resume that differed.
     """
     for job in reversed(earlier):
-        if (check := first_difference(job.checks)) and check.verdict.resumed_from < step:
+        # A job that has stopped for its difference has saved nothing since.
+        check = None if job.end_code in (OTHER_EXPERIMENT, STOPPED_AS_DIFFERENT) else first_difference(job.checks)
+        if check and check.verdict.resumed_from < step:
             return f"in the earlier job {job.name}, {check.verdict.text}"
         if job.protected_step:
             step = min(step, job.continues_from)

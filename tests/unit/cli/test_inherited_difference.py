@@ -1,8 +1,9 @@
 """A difference stays with a run while later jobs resume a state that contains it."""
 
 import pytest
+from msgspec.structs import replace
 
-from seamark._protocol.messages import DIFFERS, ResumeCheck, ResumeVerdict
+from seamark._protocol.messages import DIFFERS, OTHER_EXPERIMENT, STOPPED_AS_DIFFERENT, ResumeCheck, ResumeVerdict
 from seamarkd.cli.job_history import PastJob, inherited_difference
 from seamarkd.views.accounts import Accounts
 
@@ -31,3 +32,9 @@ DIFFERED = past("a", 0, 90, differs_after=40)
 def test_a_difference_is_inherited_with_its_state(later, step, is_inherited):
     expected = "in the earlier job a, it differs" if is_inherited else ""
     assert inherited_difference([DIFFERED, *later], step) == expected
+
+
+@pytest.mark.parametrize("code", [OTHER_EXPERIMENT, STOPPED_AS_DIFFERENT])
+def test_a_job_that_stops_for_its_difference_passes_none_on(code):
+    refused = replace(past("b", 87, 88, differs_after=87), end_code=code)
+    assert not inherited_difference([past("a", 0, 90), refused], 90)

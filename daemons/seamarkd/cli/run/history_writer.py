@@ -91,6 +91,7 @@ class HistoryWriter:
             continues_from=status.checks.continues_from if status.checks else 0,
             protected_step=status.step if status.tracked else 0,
             arguments=stored_arguments(self._spec.argv[1:]),
+            end_code=status.end_code,
         )
 
 
