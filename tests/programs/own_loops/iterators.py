@@ -39,6 +39,12 @@ class ShuffledInPlace:
         return iter(self.order)
 
 
+def prepared(loader):
+    from accelerate import Accelerator
+
+    return Accelerator(cpu=True).prepare(loader)
+
+
 def new_loader():
     own = torch.Generator().manual_seed(3)
     return {
@@ -47,6 +53,7 @@ def new_loader():
         "persistent": lambda: DataLoader(Noisy(36), 4, shuffle=True, num_workers=1, persistent_workers=True),
         "stream": lambda: DataLoader(NoisyStream(), 4, num_workers=1, generator=own),
         "in_place": lambda: DataLoader(Noisy(36), 4, sampler=ShuffledInPlace()),
+        "prepared": lambda: prepared(DataLoader(Noisy(36), 4, shuffle=True)),
         "stateful": lambda: StatefulDataLoader(Noisy(200).rows, 4),
     }[sys.argv[2]]()
 
@@ -286,6 +293,14 @@ def uncounted():
 def shifted(batches, shift):
     for batch in batches:
         yield batch + shift
+
+
+def named_in_each_epoch():
+    stream = (batch for _ in range(4) for batch in new_loader())
+    for _ in range(3):
+        batches = iter(stream)
+        for batch in itertools.islice(batches, 10):
+            train(batch)
 
 
 def generator_of_each_pass():

@@ -78,6 +78,7 @@ class Cursor:
         self.state.epoch = lambda: levels[-1].items if levels and not levels[-1].has_inner else None
         self.state.census.loops = functools.partial(_headers_of, levels)
         self._is_of_earlier_run = False
+        self._iterators = iterators
         self._sites = sites
         self._unrepeatable: set[Site] = set()
         """The loops whose code before an inner loop reads state that a resume can't give back."""
@@ -156,7 +157,8 @@ class Cursor:
 
     def keep_top(self, level: Level) -> None:
         """Keeps the small values with which an iteration of a loop around another begins."""
-        level.top = self.moment()
+        with self._iterators.at_top():
+            level.top = self.moment()
         self._note_omitted(level)
 
     def note_ended_loop(self, level: Level) -> None:
@@ -181,7 +183,7 @@ class Cursor:
             around = {each.site for each in self._levels[: self._levels.index(level) + 1]}
             with contained():
                 omitted = variables.named(level.omitted) | level.omitted_workers()
-                if not check_top(level.site, set(self._sites()) - around, omitted):
+                if not check_top(level.site, set(self._sites()) - around, omitted, variables.baseline.node_of):
                     self._unrepeatable.add(level.site)
 
     def stretch_in(self, level: Level, ended: int = 0) -> Stretch:

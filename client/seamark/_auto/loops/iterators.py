@@ -8,6 +8,7 @@ the items that its loops take (``lent``).
 from __future__ import annotations
 
 import builtins
+import contextlib
 import functools
 import inspect
 import sys
@@ -15,6 +16,8 @@ import weakref
 from collections.abc import Callable, Iterator
 from types import GeneratorType
 from typing import Any
+
+from torch.utils.data import DataLoader
 
 from seamark._auto.loops.container_iterators import ITERATORS, is_container, source_and_position
 from seamark._auto.loops.followed import FollowedIterator, is_stateful_loader
@@ -51,6 +54,16 @@ class ScriptIterators:
         """The ids of the iterators that ``iter`` has made of built-in containers. Some may have been freed since."""
         self._first_takers = weakref.WeakKeyDictionary[Any, weakref.ref[Passes]]()
         """For each generator inside of another iterable, the passes of the first one that has taken an item."""
+        self._is_at_top = False
+
+    @contextlib.contextmanager
+    def at_top(self) -> Iterator[None]:
+        """Context manager for saving the start of an epoch, whose iterators no code that runs again has made."""
+        self._is_at_top = True
+        try:
+            yield
+        finally:
+            self._is_at_top = False
 
     def call(self, function: Callable[..., Any], *arguments: Any) -> Any:
         """Calls ``iter``, ``next`` or a bound ``__next__`` for the script, and tracks the iterator's position."""
@@ -196,6 +209,8 @@ class ScriptIterators:
     def quick_position_of(self, iterator: Any, is_old: IsOld) -> tuple[Any, Any] | None:
         """Like `position_of`, for an iterator that is quick to save and to restore. See ``Iterators``."""
         if (found := watcher_of(iterator)) is None:
+            if self._is_at_top and self._has_just_begun(iterator, is_old):
+                return self.position_of(iterator, is_old)
             return self._unstarted(iterator, is_old)
         if found.is_in_snapshots or found.has_ended:
             return None
@@ -204,6 +219,20 @@ class ScriptIterators:
         source, passes = self._source_of_pass(iterator, found, is_old), found.packed_alone()
         is_quick = len(passes[1][0]["begin"]) <= QUICK_BYTES
         return (source, tuple(Position(passes=passes))) if is_quick else None
+
+    def _has_just_begun(self, iterator: Any, is_old: IsOld) -> bool:
+        """Whether the loop has taken a few batches from a loader's new generator, and no step has ended since.
+
+        A prefetcher does that with a loader of Accelerate. Such a loader communicates when a pass begins, so the
+        answer must not depend on the rank.
+        """
+        followed = self._followed.get(id(iterator))
+        if followed is None or is_old(iterator) or not (inspect.isgenerator(iterator) and iterator.gi_suspended):
+            return False
+        # A loader of Accelerate only poses as a DataLoader.
+        if not (isinstance(followed.source, DataLoader) and is_old(followed.source)):
+            return False
+        return followed.step == STEPS.ended and 0 < followed.in_step == followed.items.taken <= REMEMBERED
 
     def _source_of_pass(self, iterator: Any, found: Pass, is_old: IsOld) -> Any:
         """Returns the loader to save with an iterator, or None if a new process can use its own iterator."""

@@ -6,7 +6,7 @@ the setup. If the code may read any of it, only a state from the start of the ep
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 
 import torch
 
@@ -18,16 +18,19 @@ from seamark._state.variables.kinds import attributes_of, restarts_at_iter
 from seamark._state.variables.reach import Readings
 
 
-def check_top(site: Site, inner: Iterable[Site], omitted: Mapping[int, str]) -> bool:
+def check_top(
+    site: Site, inner: Iterable[Site], omitted: Mapping[int, str], is_old: Callable[[object], object]
+) -> bool:
     """Notes an obstacle and returns False if the running iteration of a loop may have read state that is not kept.
 
     Args:
         site: the loop.
         inner: the training loops inside of it, whose steps don't count.
         omitted: the names of the objects that the small values from the start of the iteration lack, by their ids.
+        is_old: returns whether the setup has made an object.
     """
     steps = [(each.file, each.lines) for each in inner]
-    reach = Readings(lambda file, line: not any(file == own and line in lines for own, lines in steps))
+    reach = Readings(lambda file, line: not any(file == own and line in lines for own, lines in steps), is_old)
     for code, present, lines in scopes.code_since(site.file, site.lines):
         reach.add(code, present, lines)
     # Any other way to take the items of such a loader begins a new pass.

@@ -12,6 +12,7 @@ import dis
 import functools
 import inspect
 import itertools
+from collections import defaultdict
 from collections.abc import Callable, Container, Iterator, Mapping
 from dataclasses import dataclass
 from types import CodeType, FunctionType, MemberDescriptorType, MethodType, ModuleType
@@ -23,7 +24,7 @@ from torch.utils.data import Dataset
 
 from seamark._base.user_code import FRAMEWORKS, is_users_class, is_users_function, package_of
 from seamark._state.variables.baseline import MISSING
-from seamark._state.variables.kinds import SCALARS, attributes_of
+from seamark._state.variables.kinds import SCALARS, attributes_of, is_standard
 from seamark._torch.modules import SUBMODULES
 
 MOST_ITEMS = 16
@@ -45,8 +46,15 @@ class ByName:
     start: str
 
 
-Step = str | tuple[Any] | ByName
-"""The name of an attribute, a constant subscript in a tuple, or a call of ``getattr``."""
+@dataclass(frozen=True)
+class Alias:
+    """The end of a chain that is not passed on if it is ``iterator``, because that only gets another name."""
+
+    iterator: Any
+
+
+Step = str | tuple[Any] | ByName | Alias
+"""The name of an attribute, a constant subscript in a tuple, a call of ``getattr``, or an assignment."""
 HasLine = Callable[[str, int], bool]
 """Returns whether a line of a file counts."""
 
@@ -63,6 +71,9 @@ class Chain(NamedTuple):
 class Readings:
     """What some code may read, outside of the lines that ``has_line`` rejects.
 
+    A line such as ``batches = iter(stream)`` does not read an iterator that ``is_old``, if only rejected lines use
+    the new name.
+
     Attributes:
         read: the objects on its chains, by id.
         methods: the object and the name of each method that it names.
@@ -70,8 +81,9 @@ class Readings:
         calls_next: whether it names ``next`` or ``__next__``.
     """
 
-    def __init__(self, has_line: HasLine) -> None:
+    def __init__(self, has_line: HasLine, is_old: Callable[[object], object] = lambda _: False) -> None:
         self._has_line = has_line
+        self._is_old = is_old
         self.read: dict[int, Any] = {}
         self.methods: list[tuple[Any, Step]] = []
         self.loose: set[tuple[Step, ...]] = set()
@@ -108,16 +120,30 @@ class Readings:
                 # Any attribute of any object would be everything.
                 steps = steps[: steps.index(ByName(""))]
             if is_known:
-                self._todo.append((variables[variable], steps))
+                self._todo.append((variables[variable], (*steps, *self._alias_in(code, line, variables))))
             elif (is_users or variable in parameters) and (rest := steps[own:]) and rest not in self.loose:
                 self.loose.add(rest)
                 self._todo += [(self.read[number], rest) for number in self._passed if _fits(self.read[number], rest)]
+
+    def _alias_in(self, code: CodeType, line: int, variables: Mapping[str, Any]) -> list[Alias]:
+        """Returns the last step of the chain in a line that only names an old iterator, and nothing for any other."""
+        names = _names_given(code).get(line, ())
+        values = (variables.get(name) for name in names)
+        iterators = [each for each in values if issubclass(type(each), Iterator) and is_standard(type(each))]
+        if not iterators or not self._is_old(iterators[0]) or "iter" in variables:
+            return []
+        uses = (chain for chain in chains_in(code) if chain.variable in names and not chain.is_store)
+        return [] if any(self._has_line(code.co_filename, use.line) for use in uses) else [Alias(iterators[0])]
 
     def _follow(self, thing: Any, steps: tuple[Step, ...]) -> None:
         if type(thing) in SCALARS:
             return
         if not steps:
             self._pass_on(thing)
+            return
+        if isinstance(steps[0], Alias):
+            if thing is not steps[0].iterator:
+                self._pass_on(thing)
             return
         if isinstance(steps[0], ByName):
             start = steps[0].start
@@ -211,6 +237,7 @@ def _member(thing: Any, step: str | tuple[Any]) -> Any:
 
 _SCOPES = ("_FAST", "_DEREF", "_NAME", "_GLOBAL")
 _WITHOUT_EFFECT = ("EXTENDED_ARG", "COPY", "NOP")
+_OF_ASSIGNMENT = ("LOAD_", "PUSH_NULL", "CALL", "SWAP", "STORE_", "EXTENDED_ARG")
 
 
 @functools.cache
@@ -230,6 +257,21 @@ def chains_in(code: CodeType) -> list[Chain]:
             chains += [chain._replace(variable="") if chain.variable in own else chain for chain in inner]
         is_open = word in ("load", "get")
     return [chain for chain in chains if not chain.variable.startswith("__") and (chain.variable or not chain.is_store)]
+
+
+@functools.cache
+def _names_given(code: CodeType) -> dict[int, set[str]]:
+    """Returns the variables that each line sets, if it only assigns constants and one chain, or ``iter()`` of that."""
+    others = (each.positions for each in dis.get_instructions(code) if not each.opname.startswith(_OF_ASSIGNMENT))
+    other_lines = {positions.lineno for positions in others if positions}
+    by_line = defaultdict[int, list[Chain]](list)
+    for chain in chains_in(code):
+        if chain.line not in other_lines and chain != Chain(chain.line, "iter"):
+            by_line[chain.line].append(chain)
+    names = {
+        line: {each.variable for each in chains if each.is_store and not each.steps} for line, chains in by_line.items()
+    }
+    return {line: found for line, found in names.items() if len(by_line[line]) == len(found) + 1}
 
 
 def _with_getattr(operations: Iterator[tuple[int, str, Any]]) -> Iterator[tuple[int, str, Any]]:

@@ -1,6 +1,7 @@
 """Which objects the code before an inner loop may read."""
 
 import functools
+import itertools
 import sys
 from contextlib import suppress
 from types import SimpleNamespace
@@ -141,6 +142,48 @@ def test_a_call_of_next_is_found(source, calls_next):
     reach = Readings(lambda file, line: True)
     reach.add(compile(source, "train.py", "exec"), {"take": lambda: next(iter([1]))}, range(1, 9))
     assert reach.calls_next == calls_next
+
+
+def reads_stream(top: str, *, in_function: bool, is_old: bool = True) -> bool:
+    """Runs the top of an epoch, and returns whether it reads a generator that the training loop after it uses."""
+    data = SimpleNamespace(stream=(number for number in itertools.count()))
+    lines = [*top.splitlines(), "train(batches)"]
+    if in_function:
+        lines = ["def epoch():", *(f"  {line}" for line in lines)]
+    reach = Readings(lambda file, line: line != len(lines), lambda thing: is_old)
+
+    def train(_):
+        frame = sys._getframe(1)
+        reach.add(frame.f_code, {**frame.f_globals, **frame.f_locals}, range(1, len(lines)))
+
+    exec("\n".join([*lines, "epoch()" if in_function else ""]), {"data": data, "train": train})
+    return id(data.stream) in reach.read
+
+
+@pytest.mark.parametrize("in_function", [False, True])
+@pytest.mark.parametrize(
+    ("top", "is_read"),
+    [
+        ("batches = iter(data.stream)", False),
+        ("batches = data.stream", False),
+        ("count, batches = 0, iter(data.stream)", False),
+        ("batches = iter(data.stream)\nnext(batches)", True),
+        ("batches = iter(data.stream); next(batches)", True),
+        ("batches = iter(data.stream)\nnext(data.stream)", True),
+        ("batches = iter(data.stream)\n(lambda: next(batches))()", True),
+        ("batches = iter(data.stream)\nbatches = enumerate(batches)", True),
+        ("batches = enumerate(iter(data.stream))", True),
+        ("first, batches = next(data.stream), data.stream", True),
+        ("next(\n  batches := iter(data.stream)\n)", True),
+        ("iter = lambda each: (next(each), each)[1]\nbatches = iter(data.stream)", True),
+    ],
+)
+def test_another_name_for_an_iterator_is_no_read_unless_the_top_uses_it(top, is_read, in_function):
+    assert reads_stream(top, in_function=in_function) == is_read
+
+
+def test_another_name_for_an_iterator_that_the_loop_has_made_is_a_read():
+    assert reads_stream("batches = iter(data.stream)", in_function=True, is_old=False)
 
 
 def test_the_lines_of_a_training_loop_do_not_count_in_a_function_either():
