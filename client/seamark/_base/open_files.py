@@ -13,6 +13,8 @@ from functools import partial
 
 _INHERITED = "SEAMARK_INHERITED_OPEN_FILES"
 """Carries the inherited limit to a worker that is started by exec, which removes the variable."""
+OPENED_MEANWHILE = 64
+"""The descriptors that other threads may open before a child is spawned."""
 
 _inherited: int | None = None
 """The soft limit before it was raised; None if it was not."""
@@ -58,8 +60,22 @@ def restore_after_exec(environ: MutableMapping[str, str]) -> None:
 
 def close_all_from(first: int) -> None:
     """Closes the descriptors from ``first`` upwards, in a time that does not depend on the limit."""
-    highest = max(map(int, os.listdir("/proc/self/fd")))
-    os.closerange(first, highest + 1)
+    os.closerange(first, _highest() + 1)
+
+
+def closing_from(first: int) -> list[tuple[int, int]]:
+    """Returns the file actions with which ``os.posix_spawn`` closes the descriptors from ``first`` upwards.
+
+    Native libraries open inheritable ones, and a child that has that of an HDF5 file holds its lock. `close_all_from`
+    in the child comes too late for that, but also reaches the descriptors above the soft limit.
+    """
+    limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    end = min(_highest() + OPENED_MEANWHILE, limit)
+    return [(os.POSIX_SPAWN_CLOSE, number) for number in range(first, end)]
+
+
+def _highest() -> int:
+    return max(map(int, os.listdir("/proc/self/fd")))
 
 
 def _setter(soft: int) -> Callable[[], object]:

@@ -21,6 +21,7 @@ import msgspec
 
 from seamark._base.environment import for_helper
 from seamark._base.job_settings import BUCKET_TIMEOUT
+from seamark._base.open_files import closing_from
 from seamark._objects import outages
 from seamark._objects.credentials import bucket_of, environment_for
 from seamark._objects.store import BucketUnreachableError, Listing, ObjectStore, StoreError
@@ -173,7 +174,7 @@ def _start_helper(bucket: str) -> socket.socket:
             sys.executable,
             [sys.executable, "-P", "-m", "seamark._objects.transfers"],
             for_helper(environ),
-            file_actions=[(os.POSIX_SPAWN_DUP2, other.fileno(), 0)],
+            file_actions=[(os.POSIX_SPAWN_DUP2, other.fileno(), 0), *closing_from(3)],
             setsigmask=SIGNALS,
         )
     _helpers[bucket] = own

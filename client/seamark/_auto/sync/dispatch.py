@@ -19,6 +19,7 @@ from seamark._auto.sync.of_run import Travel
 from seamark._auto.sync.parcels import Parcel, name_for
 from seamark._auto.sync.sending import Sender
 from seamark._base.environment import MEMORY_FD, for_helper
+from seamark._base.open_files import closing_from
 from seamark._base.shown_paths import shown_path
 from seamark._engine.training_run import TrainingRun
 from seamark._objects.bucket import SIGNALS, has_input
@@ -221,6 +222,7 @@ def _start_courier(travel: Travel) -> tuple[int, socket.socket]:
             file_actions=[
                 (os.POSIX_SPAWN_DUP2, other.fileno(), 0),
                 (os.POSIX_SPAWN_DUP2, travel.ledger.descriptor, courier.MEMORY_IN_COURIER),
+                *closing_from(courier.MEMORY_IN_COURIER + 1),
             ],
             setsigmask=SIGNALS,
         )

@@ -9,6 +9,7 @@ import sys
 from typing import NamedTuple
 
 from seamark._base.environment import MEMORY_FD, for_helper
+from seamark._base.open_files import closing_from
 from seamark._worker.host.host_memory import HostMemory
 
 ORDER = "prefetch order"
@@ -61,7 +62,7 @@ def start_prefetch(order: PrefetchOrder, memory: HostMemory) -> None:
             "/bin/sh",
             ["sh", "-c", '"$@" >/dev/null 2>&1 &', "sh", *command],
             for_helper(os.environ) | {MEMORY_FD: str(MEMORY_IN_PROGRAM)},
-            file_actions=[(os.POSIX_SPAWN_DUP2, area.fd, MEMORY_IN_PROGRAM)],
+            file_actions=[(os.POSIX_SPAWN_DUP2, area.fd, MEMORY_IN_PROGRAM), *closing_from(MEMORY_IN_PROGRAM + 1)],
         )
         os.waitpid(shell, 0)
 
