@@ -8,7 +8,7 @@ import os
 import re
 import socket
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from pathlib import Path
 from typing import NamedTuple
 
@@ -54,6 +54,15 @@ def parsed(path: str) -> CopyName:
     """Returns the parts of a path. They are empty if it can't be the copy of a log."""
     found = COPY.fullmatch(path)
     return CopyName(*found.groups("")) if found else CopyName("", "", "", "")
+
+
+def copies_with_inodes(logs: Collection[str]) -> set[tuple[str, int]]:
+    """Returns the path and the inode of each copy of ``logs``. Every rotation changes the result."""
+    copies: set[tuple[str, int]] = set()
+    for folder in set(map(os.path.dirname, logs)):
+        with contextlib.suppress(OSError), os.scandir(folder) as entries:
+            copies.update((each.path, each.inode()) for each in entries if parsed(each.path).log in logs)
+    return copies
 
 
 class LogCopies:

@@ -33,6 +33,8 @@ from seamark._worker.host.host_memory import HostMemory
 
 ROUNDS, PAUSE = 3, 0.2
 """How often a file that is being written is read, and the seconds in between."""
+MOST_LOOKS = 8
+"""How often the outputs are collected if a log is rotated each time."""
 MOST_REMOVED = 1_000
 LOGS = (".log", ".wandb")
 """The endings of the logs that libraries write."""
@@ -103,9 +105,19 @@ class OutputCollector(abc.ABC):
 
     def _collect(self, arrived: Mapping[str, bytes], stay_open: Collection[str] = ()) -> None:
         """Puts the ``arrived`` chunks and those of the changed files. It does not wait for those that ``stay_open``."""
-        held, found, changed = self._held, self._found, []
         for data in arrived.values():
             self._collect_chunk(data)
+        self._collect_found(stay_open)
+        for _ in range(1, MOST_LOOKS):
+            # Parts of a log from both sides of a rotation would lack some lines, or have them twice.
+            if not self._survey.rotated_since():
+                return
+            self._begin_with(self._survey.again())
+            self._collect_found(stay_open)
+        self._missing |= self._survey.rotated_since()
+
+    def _collect_found(self, stay_open: Collection[str]) -> None:
+        held, found, changed = self._held, self._found, []
         were_open = {path for path, entry in held.entries.items() if entry.is_open}.union(stay_open)
         held.absent = {path: each for path, each in held.absent.items() if path not in found and self._has(each)}
         self._drop_removed()
@@ -334,6 +346,8 @@ class Sender(OutputCollector):
                 raise
             if is_stored:
                 return []
+            # The rotation of a log leads to another look.
+            survey = self._survey
             warnings = list(survey.notes())
             held.sent = None if self._missing else name.moment
             held.unsent = sorted(self._missing)

@@ -9,6 +9,7 @@ from collections.abc import Collection, Iterable, Iterator
 
 from seamark._auto.files.aside import Aside
 from seamark._auto.files.journal import Journal, ancestors
+from seamark._auto.files.log_copies import copies_with_inodes
 from seamark._auto.files.spelling import respelled
 from seamark._auto.record import names
 from seamark._auto.record.events import RunRecord
@@ -49,6 +50,7 @@ class Survey:
         self, order: OutputOrder, ledger: Ledger, held: Holdings, *, is_final: bool, record: RunRecord | None = None
     ) -> None:
         self._order = order
+        self._ledger = ledger
         self._held = held
         self._is_final = is_final
         self.record = record or RunRecord(order.roots, order.program, ledger.memory, order.record)
@@ -69,10 +71,22 @@ class Survey:
         known = [*(path for path, entry in held.entries.items() if entry.is_own), *held.unsent]
         self.ownership = Ownership(self.journal, held.sightings, map(self.absolute, known))
         self._selection = self._selection_for(places, ledger)
+        self._logs = set(filter(self._selection.travels, self.journal.marks["log"] | self.journal.marks["table"]))
+        self._copies = copies_with_inodes(self._logs)
         self.findings = self._selection.find()
         is_in_setup = not max(ledger.marks(), default=Mark(0, trains=True, at=0.0)).trains
         self.moved = self._moved_aside() if is_in_setup else {}
         self.findings.outputs |= {path: os.lstat(kept) for path, kept in self.moved.items()}
+
+    def again(self) -> Survey:
+        """Takes another look."""
+        record = None if self._order.sends_for_others else self.record
+        return Survey(self._order, self._ledger, self._held, is_final=self._is_final, record=record)
+
+    def rotated_since(self) -> set[str]:
+        """Returns the copies of logs that rotation has made, moved or deleted since this look began."""
+        paths = (path for path, _ in self._copies ^ copies_with_inodes(self._logs))
+        return {self.portable(path) for path in paths if self._selection.barrier_of(path) is None}
 
     def portable(self, path: str) -> str:
         """Returns a path as lists have it."""

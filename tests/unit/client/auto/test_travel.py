@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from seamark._auto.files.appends import Appends
 from seamark._auto.files.aside import Aside
+from seamark._auto.record.events import Marked
 from seamark._auto.sync import choice, disks, from_parent, lists, unpacking
 from seamark._auto.sync.ledger import Mark, training_periods
 from seamark._auto.sync.lists import CHUNK_BYTES, ListName, OutputEntry, Shelf
@@ -85,6 +86,45 @@ def test_a_file_that_changes_while_it_is_sent_is_read_again(machine, sent, told)
     sent.then = lambda key: versions and path.write_bytes(versions.pop())
     first.checkpoint(1)
     assert (machine("b").resume(1).files(), told) == ({"model.pt": b"2" * (CHUNK_BYTES + 1)}, [])
+
+
+def begin_rotated_log(host):
+    host.make("out")
+    host.append("out/a.txt", b"first\n")
+    host.record.add(Marked("./out/a.txt", "table"))
+
+
+def rotate(host):
+    """Shifts the parts of the log, and begins it with a line that none of them has."""
+    parts = sorted(host.home.glob("out/a.txt*"))
+    for number, part in reversed(list(enumerate(parts, 1))):
+        part.rename(host.home / f"out/a.txt.{number}")
+    host.append("out/a.txt", b"%d\n" % len(parts))
+
+
+@pytest.mark.parametrize("copies", [0, 2])
+def test_a_log_that_is_rotated_while_it_is_sent_has_each_line_once(machine, sent, told, copies):
+    first = machine("a")
+    begin_rotated_log(first)
+    for _ in range(copies):
+        rotate(first)
+    sent.then = lambda key: len(sent) == 1 and rotate(first)
+    first.checkpoint(1)
+    assert len(first.files()) == copies + 2
+    assert (machine("b").resume(1).files(), told) == (first.files(), [])
+
+
+def test_a_new_machine_passes_over_a_checkpoint_whose_log_was_rotated_at_each_look(machine, sent):
+    first = machine("a")
+    begin_rotated_log(first)
+    first.checkpoint(1)
+    rotate(first)
+    sent.then = lambda key: rotate(first)
+    with pytest.raises(StoreError, match=r"a\.txt\.1"):
+        first.checkpoint(2)
+    first.save_state(2)
+    second = machine("b")
+    assert (second.arrive(), second.files()) == (1, {"out/a.txt": b"first\n"})
 
 
 def test_a_new_machine_passes_over_a_checkpoint_with_a_part_of_a_file(machine, told):
