@@ -7,6 +7,7 @@ import socket
 import threading
 
 import pytest
+import torch
 import torch.distributed as dist
 
 from seamark._base.job_settings import JOB_SECRET
@@ -125,11 +126,17 @@ def test_a_survivor_fetches_nothing(hold, memory):
     assert make_plan(SECOND_HOST, snapshots_in(memory), [offer]) == {}
 
 
-def test_the_hosts_find_each_other_in_a_real_store(hold, memory, monkeypatch):
-    hold(snapshot(NEW, 0, [b"0"]), snapshot(NEW, 1, [b"1"]))
+def store_on_loopback():
     listener = socket.create_server(("127.0.0.1", 0))
     port = listener.getsockname()[1]
-    store = dist.TCPStore("127.0.0.1", port, is_master=True, master_listen_fd=listener.detach())
+    # Before torch 2.8, only the other server takes over a socket, as in a job.
+    server = {"master_listen_fd": listener.detach(), "use_libuv": torch.__version__ >= (2, 8)}
+    return dist.TCPStore("127.0.0.1", port, is_master=True, **server)
+
+
+def test_the_hosts_find_each_other_in_a_real_store(hold, memory, monkeypatch):
+    hold(snapshot(NEW, 0, [b"0"]), snapshot(NEW, 1, [b"1"]))
+    store = store_on_loopback()
     monkeypatch.setenv("SEAMARK_STORE", f"127.0.0.1:{store.port}")
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
     survivor = threading.Thread(target=exchange_offers, args=(SECOND_HOST._replace(host=0), snapshots_in(memory)))
@@ -215,9 +222,7 @@ def test_a_restore_takes_only_the_tensors_that_have_arrived_intact(memory):
 
 def test_a_new_host_gets_the_parcels_that_it_wants_if_it_has_the_secret(hold, memory, monkeypatch):
     hold()
-    listener = socket.create_server(("127.0.0.1", 0))
-    port = listener.getsockname()[1]
-    store = dist.TCPStore("127.0.0.1", port, is_master=True, master_listen_fd=listener.detach())
+    store = store_on_loopback()
     monkeypatch.setenv("SEAMARK_STORE", f"127.0.0.1:{store.port}")
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
     files = bytes(range(256)) * 40_000
