@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 from collections import defaultdict
 from pathlib import Path
@@ -46,19 +47,24 @@ def train_tracked(home: Path, *arguments: str, timeout: float, options: tuple[st
 
 
 def repeated_steps(out: Path, kind: str) -> list[int]:
-    """For each restart, how many of the steps that all ranks had finished were made again."""
+    """For each restart, how many of the steps that all ranks had finished were made again.
+
+    A resume takes no snapshot until it has compared the steps that were begun before it, so these don't count again.
+    """
     finished: dict[int, dict[int, int]] = defaultdict(dict)
-    first: dict[int, int] = {}
+    begun: dict[int, list[int]] = defaultdict(list)
     for rank in range(RANKS):
         for report in reports(out, rank, "step", kind):
             finished[_attempt(report)][rank] = report["step"] + 1
         for report in reports(out, rank, "begins", kind):
-            first.setdefault(_attempt(report), report["step"])
+            begun[_attempt(report)].append(report["step"])
     by_all = {attempt: min(steps.values()) for attempt, steps in finished.items() if len(steps) == RANKS}
-    return [
-        max(0, max((steps for earlier, steps in by_all.items() if earlier < attempt), default=0) - step)
-        for attempt, step in sorted(first.items())[1:]
-    ]
+    repeated = []
+    for previous, attempt in itertools.pairwise(sorted(begun)):
+        done = max((steps for earlier, steps in by_all.items() if earlier < attempt), default=0)
+        compared = max((max(steps) + 1 for earlier, steps in begun.items() if earlier < previous), default=0)
+        repeated.append(max(0, done - max(min(begun[attempt]), compared)))
+    return repeated
 
 
 def _attempt(report: dict) -> int:

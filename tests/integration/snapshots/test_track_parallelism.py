@@ -10,8 +10,7 @@ from support.proofs import SEED, size
 from support.torch_versions import HAS_FSDP2_ON_CPUS
 from support.tracked_jobs import digests, repeated_steps, steps_for, train_plainly, train_tracked
 
-# A thread completes each snapshot beside the next step. On a crowded machine, a kill may go back one step further.
-pytestmark = [pytest.mark.integration, pytest.mark.proof, pytest.mark.alone]
+pytestmark = [pytest.mark.integration, pytest.mark.proof]
 
 KINDS = ("ddp", *("fsdp", "hsdp", "tp") * HAS_FSDP2_ON_CPUS, "pipeline", "zero", "experts", "powersgd")
 FAULTS = size(3, 50)
