@@ -1,11 +1,12 @@
 #!/usr/bin/env bash
 # Tests --auto-resume with the frameworks and versions that docs/frameworks.md names and that CI does not install. Each
 # set is installed into a copy of .venv, which is removed afterwards. A set that can't be installed there gets the
-# newest older Python on this host that its pins allow. Each of these needs a further 7 GB until the script ends.
+# newest older Python on this host that its pins allow, from an environment such as .venv-3.13 (7 GB), which stays.
+# All sets take hours. A failure does not stop the others, and the last line names the sets to run again.
 #
 #   scripts/test-frameworks.sh                       all sets
-#   scripts/test-frameworks.sh trl oldest            some of them: trl, deepspeed, deepspeed-old, torchtitan, megatron, torchao,
-#                                                    loggers, oldest
+#   scripts/test-frameworks.sh trl oldest            some of them: trl, deepspeed, deepspeed-old, torchtitan, megatron,
+#                                                    torchao, loggers, oldest
 #   scripts/test-frameworks.sh public                the trainings of docs/train/packages.md that install from PyPI
 #   scripts/test-frameworks.sh public:litgpt         one of these
 set -euo pipefail
@@ -13,8 +14,9 @@ cd "$(dirname "$0")/.."
 
 scripts/install.sh dev
 unset PYTHONDONTWRITEBYTECODE
-copy=$PWD/.venv-frameworks
-trap 'rm -rf "$copy" "$copy"-3.*' EXIT
+# With its own copy and the lock below, another run of this script can test other sets at the same time.
+copy=$PWD/.venv-frameworks-$$
+trap 'rm -rf "$copy"' EXIT
 PATH=$copy/bin:$PATH
 own_version=$(.venv/bin/python -c 'import sysconfig; print(sysconfig.get_python_version())')
 
@@ -35,9 +37,9 @@ install() {
         echo "== installing $* on Python $version"
         environment=.venv
         if [[ $version != "$own_version" ]]; then
-            environment=$copy-$version
+            environment=.venv-$version
             rm -rf "$copy" # It is first in the PATH.
-            PYTHON=$version scripts/install.sh dev "$environment" </dev/null || continue
+            PYTHON=$version flock .venv scripts/install.sh dev "$environment" </dev/null || continue
         fi
         install_into_copy_of "$environment" "$@" && return
     done
@@ -54,89 +56,87 @@ on_gpus() { # how many, the command...
     fi
 }
 
-(($#)) || set -- trl deepspeed deepspeed-old torchtitan megatron torchao loggers oldest public
-for name; do
-    echo "== $name"
-    case $name in
+check() { "$@" || has_failed=yes; }
+
+test_set() {
+    local has_failed=no
+    case $1 in
     trl)
         install trl peft torchao
-        python -m pytest tests/unit/client/auto/trainers/test_frozen_weights.py
-        python -m pytest tests/integration/frameworks/test_exports.py
-        python -m pytest tests/integration/frameworks/test_auto_resume_trl.py tests/integration/auto_resume/test_patches.py
-        python -m pytest --long tests/integration/frameworks/test_auto_resume_transformers.py -k peft
-        on_gpus 2 python -m pytest --long tests/gpu/test_auto_resume_on_gpus.py -k peft
+        check python -m pytest tests/unit/client/auto/trainers/test_frozen_weights.py
+        check python -m pytest tests/integration/frameworks/test_exports.py
+        check python -m pytest tests/integration/frameworks/test_auto_resume_trl.py tests/integration/auto_resume/test_patches.py
+        check python -m pytest --long tests/integration/frameworks/test_auto_resume_transformers.py -k peft
+        check on_gpus 2 python -m pytest --long tests/gpu/test_auto_resume_on_gpus.py -k peft
         ;;
     deepspeed)
         install deepspeed==0.20.4 ninja peft
-        python -m pytest tests/integration/frameworks/test_auto_resume_deepspeed.py
-        python -m pytest --long tests/integration/frameworks/test_auto_resume_deepspeed.py
-        python -m pytest tests/integration/frameworks/test_deepspeed_loops.py
-        python -m pytest tests/integration/*/test_{deepspeed,launched_ranks,changed_frameworks}.py -k deepspeed
-        python -m pytest --long tests/integration/snapshots/test_bad_steps.py -k "deepspeed or zero2"
-        python -m pytest tests/integration/auto_resume/test_failures.py -k deepspeed
-        on_gpus 2 python -m pytest --long tests/gpu/test_deepspeed_on_gpus.py
+        check python -m pytest tests/integration/frameworks/test_auto_resume_deepspeed.py
+        check python -m pytest --long tests/integration/frameworks/test_auto_resume_deepspeed.py
+        check python -m pytest tests/integration/frameworks/test_deepspeed_loops.py
+        check python -m pytest tests/integration/*/test_{deepspeed,launched_ranks,changed_frameworks}.py -k deepspeed
+        check python -m pytest --long tests/integration/snapshots/test_bad_steps.py -k "deepspeed or zero2"
+        check python -m pytest tests/integration/auto_resume/test_failures.py -k deepspeed
+        check on_gpus 2 python -m pytest --long tests/gpu/test_deepspeed_on_gpus.py
         install deepspeed==0.19.5 ninja
-        python -m pytest tests/integration/frameworks/test_deepspeed_loops.py -k export
+        check python -m pytest tests/integration/frameworks/test_deepspeed_loops.py -k export
         ;;
     deepspeed-old)
         # These two releases can't be imported with a newer Python or torch.
         AT_MOST=3.13 install deepspeed==0.17.6 torch==2.15.0 ninja
-        python -m pytest tests/integration/auto_resume/test_failures.py -k deepspeed
+        check python -m pytest tests/integration/auto_resume/test_failures.py -k deepspeed
         AT_MOST=3.13 install deepspeed==0.16.9 torch==2.15.0 ninja
-        python -m pytest tests/integration/frameworks/test_deepspeed_loops.py -k one_kill
+        check python -m pytest tests/integration/frameworks/test_deepspeed_loops.py -k one_kill
         install deepspeed==0.18.9 ninja
         # On CPUs, its ZeRO 2 also fails under torchrun.
-        python -m pytest tests/integration/frameworks/test_deepspeed_loops.py -k "one_kill and zero3"
+        check python -m pytest tests/integration/frameworks/test_deepspeed_loops.py -k "one_kill and zero3"
         ;;
     torchtitan)
         install torchtitan==0.3.0
-        on_gpus 2 python -m pytest tests/gpu/test_auto_resume_torchtitan.py
-        on_gpus 2 python -m pytest tests/integration/auto_resume/test_failures.py -k torchtitan
+        check on_gpus 2 python -m pytest tests/gpu/test_auto_resume_torchtitan.py
+        check on_gpus 2 python -m pytest tests/integration/auto_resume/test_failures.py -k torchtitan
         # This release can't be imported with an older torch.
         install torchtitan==0.4.0 torch==2.15.0
-        on_gpus 2 python -m pytest tests/gpu/test_auto_resume_torchtitan.py
-        on_gpus 2 python -m pytest tests/integration/auto_resume/test_failures.py -k torchtitan
+        check on_gpus 2 python -m pytest tests/gpu/test_auto_resume_torchtitan.py
+        check on_gpus 2 python -m pytest tests/integration/auto_resume/test_failures.py -k torchtitan
         ;;
     torchao)
         install torchao bitsandbytes
         # With it, bitsandbytes would ask a hub for code at its import.
         python -m pip uninstall --quiet --yes kernels
-        python -m pytest tests/unit/client/tracking/test_low_bit_libraries.py
-        python -m pytest tests/integration/auto_resume/test_failures.py -k "torchao or bitsandbytes"
-        on_gpus 2 python -m pytest tests/gpu/test_low_bit_on_gpus.py
+        check python -m pytest tests/unit/client/tracking/test_low_bit_libraries.py
+        check python -m pytest tests/integration/auto_resume/test_failures.py -k "torchao or bitsandbytes"
+        check on_gpus 2 python -m pytest tests/gpu/test_low_bit_on_gpus.py
         ;;
     loggers)
         install wandb mlflow-skinny sqlalchemy alembic flask flask-cors optuna pandas typeguard
-        python -m pytest tests/unit/client/variables/test_tables.py
-        python -m pytest tests/unit/client/auto/loops/test_same_run.py -k typechecked
-        python -m pytest tests/integration/auto_resume/test_{loggers_and_sweeps,wandb_online,patches}.py
+        check python -m pytest tests/unit/client/variables/test_tables.py
+        check python -m pytest tests/unit/client/auto/loops/test_same_run.py -k typechecked
+        check python -m pytest tests/integration/auto_resume/test_{loggers_and_sweeps,wandb_online,patches}.py
         install swanlab comet_ml clearml
-        python -m pytest tests/integration/auto_resume/test_{other_trackers,patches}.py
+        check python -m pytest tests/integration/auto_resume/test_{other_trackers,patches}.py
         # This release writes its file only in whole blocks.
         install wandb==0.30.0
-        python -m pytest tests/integration/auto_resume/test_{loggers_and_sweeps,wandb_online}.py -k "each_row_once or online"
+        check python -m pytest tests/integration/auto_resume/test_{loggers_and_sweeps,wandb_online}.py -k "each_row_once or online"
         AT_MOST=3.12 install aim==3.29.1
-        python -m pytest tests/integration/auto_resume/test_other_trackers.py -k aim
+        check python -m pytest tests/integration/auto_resume/test_other_trackers.py -k aim
         ;;
-    public | public:*)
-        chosen=()
-        [[ $name == public ]] || chosen=("${name#*:}")
-        rows=$(PYTHONPATH=tests .venv/bin/python -m public --requirements "${chosen[@]}")
+    public:*)
         # Each gets its own environment, because their requirements conflict.
-        while read -r -a row; do
-            install "${row[@]:1}"
-            # The older transformers that some of them need can't be imported beside it.
-            [[ ${row[0]} != @(llamafactory|swift) ]] || python -m pip uninstall --quiet --yes kernels
-            # LeRobot imports transformers if it is there, but needs an older huggingface_hub.
-            [[ ${row[0]} != lerobot ]] || python -m pip uninstall --quiet --yes transformers kernels
-            PYTHONPATH=tests python -m public "${row[0]}"
-        done <<<"$rows"
+        line=$(PYTHONPATH=tests .venv/bin/python -m public --requirements "${1#*:}")
+        read -r -a row <<<"$line"
+        install "${row[@]:1}"
+        # The older transformers that some of them need can't be imported beside it.
+        [[ ${row[0]} != @(llamafactory|swift) ]] || python -m pip uninstall --quiet --yes kernels
+        # LeRobot imports transformers if it is there, but needs an older huggingface_hub.
+        [[ ${row[0]} != lerobot ]] || python -m pip uninstall --quiet --yes transformers kernels
+        PYTHONPATH=tests check python -m public "${row[0]}"
         ;;
     megatron)
         # This release needs torch.jit.script at its import, and torch 2.16 has removed that.
         install megatron-core==0.16.1 'torch==2.14.*'
-        on_gpus 4 python -m pytest --long tests/gpu/test_megatron_on_gpus.py
-        on_gpus 4 python -m pytest -m "not proof" tests/gpu/test_megatron_on_gpus.py
+        check on_gpus 4 python -m pytest --long tests/gpu/test_megatron_on_gpus.py
+        check on_gpus 4 python -m pytest -m "not proof" tests/gpu/test_megatron_on_gpus.py
         ;;
     oldest)
         trainers=(tests/unit/client/auto/trainers/test_auto_resume_{trainer,lightning_trainer}.py)
@@ -145,31 +145,64 @@ for name; do
         AT_MOST=3.12 install pytorch-lightning==2.0.1 'numpy<2' 'setuptools<81'
         python -m pip uninstall --quiet --yes lightning transformers
         # With this Lightning, the reference of that test fails without Seamark.
-        python -m pytest "${trainers[1]}" -k "not continues_as_it_began"
-        python -m pytest tests/integration/auto_resume/test_failures.py -k lightning
-        python -m pytest --long tests/integration/auto_resume/test_failures.py -k lightning
+        check python -m pytest "${trainers[1]}" -k "not continues_as_it_began"
+        check python -m pytest tests/integration/auto_resume/test_failures.py -k lightning
+        check python -m pytest --long tests/integration/auto_resume/test_failures.py -k lightning
         install transformers==4.57.6
         python -m pip uninstall --quiet --yes kernels peft
-        python -m pytest "${trainers[0]}"
-        python -m pytest tests/integration/auto_resume/test_failures.py -k transformers
-        python -m pytest --long tests/integration/auto_resume/test_failures.py -k transformers
-        on_gpus 2 python -m pytest tests/gpu/test_auto_resume_on_gpus.py -k fsdp1
+        check python -m pytest "${trainers[0]}"
+        check python -m pytest tests/integration/auto_resume/test_failures.py -k transformers
+        check python -m pytest --long tests/integration/auto_resume/test_failures.py -k transformers
+        check on_gpus 2 python -m pytest tests/gpu/test_auto_resume_on_gpus.py -k fsdp1
         # The tokenizers that it pins end at Python 3.13.
         AT_MOST=3.13 install transformers==4.45.2 pytorch-lightning==2.2.5 'setuptools<81'
         python -m pip uninstall --quiet --yes kernels peft lightning
         # These releases can't load their own checkpoints with torch's present default.
-        TORCH_FORCE_NO_WEIGHTS_ONLY_LOAD=1 python -m pytest "${trainers[@]}" -k "not continues_as_it_began"
+        TORCH_FORCE_NO_WEIGHTS_ONLY_LOAD=1 check python -m pytest "${trainers[@]}" -k "not continues_as_it_began"
         install transformers==5.3.0 lightning==2.5.0.post0
         # That release can't be imported beside the present ones of these.
         python -m pip uninstall --quiet --yes kernels peft
-        python -m pytest "${trainers[@]}"
+        check python -m pytest "${trainers[@]}"
         # Also under torchrun, this Trainer can't load its own checkpoint to "cpu:0", the default device of several ranks.
         CUDA_VISIBLE_DEVICES='' ACCELERATE_TORCH_DEVICE=cpu \
-            python -m pytest --long tests/integration/frameworks/test_auto_resume_transformers.py -k change_no_step
+            check python -m pytest --long tests/integration/frameworks/test_auto_resume_transformers.py -k change_no_step
         ;;
     *)
-        echo "test-frameworks.sh: no set is called $name: give trl, deepspeed, deepspeed-old, torchtitan, megatron, torchao, loggers, oldest or public" >&2
+        echo "test-frameworks.sh: no set is called $1: give trl, deepspeed, deepspeed-old, torchtitan, megatron, torchao, loggers, oldest or public" >&2
         exit 2
         ;;
     esac
+    [[ $has_failed == no ]]
+}
+
+(($#)) || set -- trl deepspeed deepspeed-old torchtitan megatron torchao loggers oldest public
+names=()
+for name; do
+    if [[ $name == public ]]; then
+        trainings=$(PYTHONPATH=tests .venv/bin/python -m public --requirements | sed 's/ .*//; s/^/public:/')
+        mapfile -t -O "${#names[@]}" names <<<"$trainings"
+    else
+        names+=("$name")
+    fi
 done
+
+failed=()
+# A failed installation has to end its set, and bash would ignore "set -e" in the condition of an "if".
+set +e
+for name in "${names[@]}"; do
+    echo "== $name"
+    began=$SECONDS
+    (
+        set -e
+        test_set "$name"
+    )
+    case $? in
+    0) outcome=passed ;;
+    *) outcome=failed && failed+=("$name") ;;
+    esac
+    echo "== $name has $outcome after $((SECONDS - began)) s"
+done
+if ((${#failed[@]})); then
+    echo "Run the failed sets again with: scripts/test-frameworks.sh ${failed[*]}" >&2
+    exit 1
+fi

@@ -216,4 +216,6 @@ def try_training(training: Training, home: Path) -> tuple[bool, str]:
         lines += [room, *sorted(colleague.harm)]
     lines += [*falls, *dict.fromkeys(NOTES.findall(terminal))]
     lines += [f"{name}: {found.get(name)} instead of {expected.get(name)}" for name in differing[:8]]
+    if not is_right:
+        lines.append(f"the end of the terminal:\n{terminal[-6000:]}")
     return is_right, "\n  ".join(lines)
