@@ -99,6 +99,15 @@ def test_a_patched_function_looks_like_the_original(reports, aspect):
     assert {name: job[name] for name in plain} == plain
 
 
+LOADS = """\
+import pickle, sys
+sys.modules["seamark"] = None
+for name, ours, theirs in pickle.load(sys.stdin.buffer):
+    # dill copies the code of some functions, and two copies are never equal.
+    assert pickle.loads(ours) == pickle.loads(theirs) or ours == theirs, name
+"""
+
+
 def test_a_patched_function_pickles_as_in_plain_python_and_loads_without_seamark(reports):
     plain, job = (report["looks"] for report in reports)
     # Plain Python can't pickle the methods of torch's C++ classes either.
@@ -110,11 +119,7 @@ def test_a_patched_function_pickles_as_in_plain_python_and_loads_without_seamark
     ]
     assert {name for name, ours, theirs in pickles if ours != theirs} <= RENAMED | CLASS_METHODS
     pickles = [(name, ours, ours if name in CLASS_METHODS else theirs) for name, ours, theirs in pickles]
-    check = (
-        "import pickle, sys; sys.modules['seamark'] = None\n"
-        "for name, a, b in pickle.load(sys.stdin.buffer): assert pickle.loads(a) == pickle.loads(b), name"
-    )
-    subprocess.run([sys.executable, "-c", check], input=pickle.dumps(pickles), check=True, timeout=280)
+    subprocess.run([sys.executable, "-c", LOADS], input=pickle.dumps(pickles), check=True, timeout=280)
 
 
 POOLS = """\

@@ -56,7 +56,7 @@ def test_exact_resumes_after_a_kill_and_after_sigterm_raise_no_alarm(tmp_path: P
     assert re.search(r"checked \d+ repeated steps: identical", killed), killed
     assert "identical" in continued, continued
     assert not re.search("warning:|Not restored|differ|not tested", killed + continued), killed + continued
-    assert (killed + continued).count("note:") == 4, killed + continued
+    assert (killed.count("note:"), continued.count("note:")) == (1, 2), killed + continued
 
 
 @needs_peft
