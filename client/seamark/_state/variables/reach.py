@@ -194,9 +194,11 @@ class Readings:
         code = function.__code__
         is_users = is_users_function(function)
         variables = _variables_of(function) if is_users else {}
-        if owner is not MISSING and code.co_argcount and package_of(code.co_filename) not in NOT_ENTERED:
+        # The path would not tell, because ``package_of`` is empty for the files of ``LIBRARIES_IN_CHECKOUTS``.
+        is_entered = str(function.__globals__.get("__name__")).partition(".")[0] not in NOT_ENTERED
+        if owner is not MISSING and code.co_argcount and is_entered:
             variables[code.co_varnames[0]] = owner
-        if is_users or package_of(code.co_filename) not in NOT_ENTERED:
+        if is_users or is_entered:
             self._add_code(code, variables, None, is_users=is_users)
 
 

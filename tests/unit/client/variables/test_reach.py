@@ -52,9 +52,14 @@ def prepare(owner):
     owner.model.train()
 
 
-def of_library(source: str):
+def of_library(source: str, module: str = "library"):
     """Returns a function of an installed package."""
-    return eval(compile(source, "/venv/site-packages/library.py", "eval"))
+    return eval(compile(source, f"/venv/site-packages/{module.replace('.', '/')}.py", "eval"), {"__name__": module})
+
+
+class Engine(Trainer):
+    step = of_library("lambda self: self.large.sum()", "deepspeed.runtime.engine")
+    score = of_library("lambda self: self.large.sum()")
 
 
 def reads(source: str, has_line=lambda file, line: True) -> bool:
@@ -63,6 +68,7 @@ def reads(source: str, has_line=lambda file, line: True) -> bool:
     variables = {
         "large": large,
         "trainer": trainer,
+        "engine": Engine(large),
         "slotted": Slotted(large),
         "plain": SimpleNamespace(large=large, model=trainer.model),
         "table": {"large": large, "rate": 0.1},
@@ -105,6 +111,7 @@ def reads(source: str, has_line=lambda file, line: True) -> bool:
         "getattr(trainer, f'la{rest}')",
         "getattr(plain, name).sum()",
         "summarize(plain)",
+        "engine.score()",
     ],
 )
 def test_a_read_is_found(source):
@@ -120,6 +127,7 @@ def test_a_read_is_found(source):
         "table['large'] = None",
         "large = make()\nprint(large)",
         "trainer.renew()",
+        "engine.step()",
         "large.zero_()",
         "slotted.empty",
         "getattr(trainer, 'model').train()",
