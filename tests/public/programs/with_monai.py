@@ -4,6 +4,8 @@ from monai import data, engines, handlers, losses, transforms
 from monai.networks.nets import UNet
 from monai.utils import set_determinism
 
+# With another method, the loader's worker would run this whole script.
+torch.multiprocessing.set_start_method("fork")
 dist.init_process_group("gloo")
 set_determinism(0)
 samples = [{"image": image, "label": (image > 0.5).float()} for image in torch.rand(48, 1, 16, 16)]
