@@ -125,3 +125,32 @@ def test_a_run_ends_only_when_the_rest_of_its_command_has_succeeded(tmp_path, op
     assert (tmp_path / "begun").read_text() == "x"
     left = [(each / "finished.json").exists() for each in work.glob("_seamark-*")]
     assert left == ([True] if option == "--keep-finished" else [])
+
+
+SLOW_FORK_SERVER = """
+import atexit, os, time, torch
+if __name__ != "__main__":
+    atexit.register(time.sleep, 5)
+else:
+    torch.multiprocessing.set_start_method("forkserver")
+    torch.multiprocessing.set_forkserver_preload(["train"])
+    rows = list(torch.utils.data.DataLoader(torch.ones(9, 1), num_workers=1))
+    model = torch.nn.Linear(1, 1)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    for step, batch in enumerate(rows):
+        model(batch).backward()
+        optimizer.step()
+        if step == 6 and os.system("mkdir ../killed") == 0:
+            os.kill(os.getpid(), 9)
+"""
+
+
+def test_a_resumed_run_is_removed_while_a_helper_of_its_job_still_exits(tmp_path):
+    """A fork server that starts before the training might become a rank, and so it locks the run."""
+    (work := tmp_path / "work").mkdir()
+    (work / "train.py").write_text(SLOW_FORK_SERVER)
+    command = {"script": shutil.which("env"), "arguments": (sys.executable, "train.py")}
+    with standalone(tmp_path, "--auto-resume", "--", prefix=("env", "--chdir", str(work)), **command) as run:
+        assert run.finish(200) == 0, run.text()
+        assert "resumed from step" in run.text()
+    assert not [*work.glob("_seamark-*")]

@@ -7,7 +7,6 @@ shared lock on one byte of the file ``lock``, whose position stands for the job.
 from __future__ import annotations
 
 import contextlib
-import errno
 import fcntl
 import itertools
 import os
@@ -137,7 +136,7 @@ def locking(path: str, job: str) -> Iterator[bool]:
 
     The job keeps the lock after the block. Only one process at a time can be inside the block.
     """
-    own, is_free = 2 + checksum(job) // 4, True
+    is_free = True
     if store_at(path):
         yield True
         return
@@ -148,8 +147,9 @@ def locking(path: str, job: str) -> Iterator[bool]:
                 _locks[path] = os.open(os.path.join(path, LOCK), os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o666)
             fcntl.lockf(file := _locks[path], fcntl.LOCK_EX, 1)
             stack.callback(fcntl.lockf, file, fcntl.LOCK_UN, 1)
-            if is_free := _is_unlocked(file, 1, own - 1) and _is_unlocked(file, own + 1, 0):
-                fcntl.lockf(file, fcntl.LOCK_SH, 1, own)
+            is_free = not _has_other_job(file, job)
+            if is_free:
+                fcntl.lockf(file, fcntl.LOCK_SH, 1, _byte_of(job))
         yield is_free
 
 
@@ -231,12 +231,10 @@ def delete(path: str) -> None:
         raise OSError(f"{path} could not be deleted: check its permissions")
 
 
-def is_in_use(path: str) -> bool:
-    """Whether a running job has locked a run's directory. Object storage has no locks."""
+def is_in_use(path: str, *, other_than: str = "") -> bool:
+    """Whether a running job, ``other_than`` one, has locked a run's directory. Object storage has no locks."""
     with contextlib.suppress(OSError), open(os.path.join(path, LOCK), "rb") as file:
-        # Taking the lock even for a moment could make a starting job leave its run to this process.
-        answer = fcntl.fcntl(file, fcntl.F_GETLK, FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, 1, 0, 0))
-        return bool(FLOCK.unpack(answer)[0] != fcntl.F_UNLCK)
+        return _has_other_job(file.fileno(), other_than)
     return False
 
 
@@ -330,10 +328,17 @@ def _has_fixed_output(events: list[Event]) -> bool:
     return any(each.loop[0] for each in only(TrainingStarted, events)) and not any(map(str.isdecimal, "".join(made)))
 
 
-def _is_unlocked(file: int, start: int, length: int) -> bool:
-    try:
-        fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB, length, start)
-    except OSError as error:
-        return error.errno not in (errno.EACCES, errno.EAGAIN)
-    fcntl.lockf(file, fcntl.LOCK_UN, length, start)
-    return True
+def _byte_of(job: str) -> int:
+    return 2 + checksum(job) // 4
+
+
+def _has_other_job(file: int, job: str) -> bool:
+    """Whether a process of another job has its byte of the lock file."""
+    own = _byte_of(job)
+    return _is_locked(file, 1, own - 1) or _is_locked(file, own + 1, 0)
+
+
+def _is_locked(file: int, start: int, length: int) -> bool:
+    # Taking the lock even for a moment could make a starting job leave its run to this process.
+    answer = fcntl.fcntl(file, fcntl.F_GETLK, FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, start, length, 0))
+    return bool(FLOCK.unpack(answer)[0] != fcntl.F_UNLCK)

@@ -31,6 +31,7 @@ class ClosingOrder(msgspec.Struct):
     """What becomes of the run in the directory ``run`` when its job has succeeded.
 
     Attributes:
+        job: that job, as the run's record names it.
         states: the directories of its training loops, in order.
         roots: those of its record.
         is_kept: whether the finished run stays.
@@ -40,6 +41,7 @@ class ClosingOrder(msgspec.Struct):
     """
 
     run: str
+    job: str
     states: list[str]
     roots: dict[str, str]
     is_kept: bool = False
@@ -131,8 +133,9 @@ def main() -> int:
         order = msgspec.convert(json.loads(header), ClosingOrder)
         JOBS.update(order.owners)
         os.environ.update(order.access)
-        # Another job of the same command may have taken the run since its last rank has exited.
-        if not directory.is_in_use(order.run):
+        # Another job of the same command may have taken the run since its last rank has exited. This job's own
+        # helpers, such as the fork server of a loader's workers, may still be exiting with the lock.
+        if not directory.is_in_use(order.run, other_than=order.job):
             _close(order)
     return 0
 

@@ -87,7 +87,8 @@ class Finishing:
         states = dict.fromkeys(self.record.absolute(each.directory) for each in trainings)
         notes = {note.name for note in only(Note, self.record.read())}
         dead_ends = [each.number for each in trainings if f"{DEAD_END} {each.number}" in notes]
-        return ClosingOrder(self.run, list(states), dict(self.record.roots), is_kept, dead_ends=dead_ends)
+        roots = dict(self.record.roots)
+        return ClosingOrder(self.run, self.record.job, list(states), roots, is_kept, dead_ends=dead_ends)
 
     def _is_last_rank(self, *, waits: bool) -> bool:
         # In Lightning, rank 0 has started the others, and they may be killed when it exits.
