@@ -89,7 +89,7 @@ PERMANENT = (
           "Wait for the final checkpoint."),
     Patch("multiprocessing.spawn.get_preparation_data io.open", "_auto/hooks/workers.py", When.AUTO,
           "Record the lines that a spawned worker appends to a log."),
-    Patch("os.{stat,lstat,listdir,scandir}", "_auto/hooks/file_hooks.py", When.AUTO,
+    Patch("os.{stat,lstat,access,listdir,scandir}", "_auto/hooks/file_hooks.py", When.AUTO,
           "Hide the run's outputs from the setup code when resuming."),
     Patch("torch.{save,load} safetensors.torch.{save_file,load_file} safetensors.numpy.save_file",
           "_auto/hooks/file_hooks.py", When.AUTO,

@@ -1,6 +1,6 @@
 """Intercepts the script's calls to Python's and torch's file functions, and does what the policy says.
 
-``stat``, ``listdir`` and ``scandir`` are intercepted only in a process that reruns the script's setup code.
+``stat``, ``access``, ``listdir`` and ``scandir`` are intercepted only in a process that reruns the script's setup code.
 """
 
 from __future__ import annotations
@@ -54,10 +54,11 @@ def prepare() -> list[tuple[Any, Callable[..., Any]]]:
         (io, "open"): _open, (os, "open"): _open_descriptor, (os, "mkdir"): _make_directory, (os, "symlink"): _symlink,
         (os, "remove"): _remove, (os, "unlink"): _remove, (os, "rmdir"): _remove, (shutil, "rmtree"): _remove,
         (os, "rename"): _rename, (os, "replace"): _rename, (os, "link"): _link,
-        (os, "stat"): _stat, (os, "lstat"): _stat, (os, "listdir"): _list, (os, "scandir"): _scan,
+        (os, "stat"): _stat, (os, "lstat"): _stat, (os, "access"): _access,
+        (os, "listdir"): _list, (os, "scandir"): _scan,
     }  # fmt: skip
     replacements = reserve(list(hooks))
-    for supported in (os.supports_dir_fd, os.supports_fd, os.supports_follow_symlinks):
+    for supported in (os.supports_dir_fd, os.supports_effective_ids, os.supports_fd, os.supports_follow_symlinks):
         supported.update(new for new in replacements if new.__wrapped__ in supported)
     os.register_at_fork(after_in_child=_disown_files)
     return list(zip(replacements, hooks.values(), strict=True))
@@ -66,7 +67,7 @@ def prepare() -> list[tuple[Any, Callable[..., Any]]]:
 def install(run: ScriptRun) -> None:
     """Turns the file hooks on. Call it before the script starts, and again whenever the run is reopened."""
     for replacement, hook in prepare():
-        if run.position.phase in REPLAY or hook not in (_stat, _list, _scan):
+        if run.position.phase in REPLAY or hook not in (_stat, _access, _list, _scan):
             redirect(replacement, functools.partial(hook, run))
 
 
@@ -140,11 +141,24 @@ def _last_part(path: Any) -> str:
 
 
 def _stat(run: ScriptRun, original: Original, path: Any, **named: Any) -> Any:
-    names = run.outputs.hidden.names
-    is_candidate = names and _last_part(path) in names and named.get("dir_fd") is None
-    if is_candidate and decide(run.outputs, Operation.LOOK, path_of_script(run, path, follows=False)) is Action.HIDE:
+    if _may_be_hidden(run, path, named) and _is_hidden(run, path_of_script(run, path, follows=False)):
         raise FileNotFoundError(errno.ENOENT, HIDDEN, path)
     return original(path, **named)
+
+
+def _access(run: ScriptRun, original: Original, path: Any, *more: Any, **named: Any) -> Any:
+    if _may_be_hidden(run, path, named) and _is_hidden(run, path_of_script(run, path, follows=False)):
+        return False
+    return original(path, *more, **named)
+
+
+def _may_be_hidden(run: ScriptRun, path: Any, named: dict[str, Any]) -> bool:
+    names = run.outputs.hidden.names
+    return bool(names) and _last_part(path) in names and named.get("dir_fd") is None
+
+
+def _is_hidden(run: ScriptRun, path: str) -> bool:
+    return decide(run.outputs, Operation.LOOK, path) is Action.HIDE
 
 
 def _list(run: ScriptRun, original: Original, path: Any = ".") -> Any:

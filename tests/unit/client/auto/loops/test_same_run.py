@@ -175,6 +175,13 @@ save(0)"""
     check_same_tree(trial, tmp_path, script)
 
 
+def test_all_ways_to_look_for_a_hidden_file_agree(trial, tmp_path, script):
+    """jsonargparse refuses to write to a path that ``access`` finds, and that is no file."""
+    look = "assert os.access(name := f'{epoch}-{step}.pt', os.F_OK) == os.path.isfile(name) == (name in os.listdir())"
+    write(script, "assert not os.access('0-0.pt', os.F_OK)", step=f"{look}; torch.save(step, name)")
+    check_same_tree(trial, tmp_path, script)
+
+
 def test_a_script_that_reads_its_curves_is_told_that_they_are_split(trial, tmp_path, script):
     set_up = "from torch.utils.tensorboard import SummaryWriter\nboard = SummaryWriter('board')"
     write(script, set_up, step="board.add_scalar('total', total, 4 * epoch + step)")
