@@ -14,15 +14,12 @@ from typing import Any
 from seamark._auto.files import spelling
 from seamark._auto.files.classifying import decide
 from seamark._auto.files.policy import Action, Operation
+from seamark._auto.hooks import event_readers
 from seamark._auto.hooks.trackers import mlflow_runs, points, runs, wandb_rows, wandb_runs
 from seamark._auto.phases import REPEATED_CODE, REPLAY
 from seamark._auto.run.script_run import current_run
 from seamark._base.after_import import AfterImport
 from seamark._base.patching import after_call, patch
-from seamark._base.shown_paths import shown_path
-from seamark._worker.connection.notices import tell_user
-
-EVENT_READER = "tensorboard.backend.event_processing.event_accumulator"
 
 _trials: list[weakref.ref[Any]] = []
 
@@ -39,7 +36,7 @@ def install() -> None:
         "mlflow.tracking.client": mlflow_runs.patch_client,
         "mlflow.utils.async_logging.async_logging_queue": mlflow_runs.patch_queue,
         "tensorboard.summary.writer.event_file_writer": _patch_tensorboard,
-        EVENT_READER: lambda module: after_call(module.EventAccumulator, "__init__", _name_partial_curves),
+        event_readers.READER: event_readers.patch_reader,
         "optuna.trial": lambda module: after_call(module.Trial, "__init__", _note_trial),
     }
     hooks = list(patches.items())
@@ -104,17 +101,3 @@ def _patch_tensorboard(module: Any) -> None:
     patch(kind, "add_event", add_event)
     after_call(kind, "__init__", follow)
     after_call(kind, "close", lambda writer: setattr(writer, "closed", True))
-
-
-def _name_partial_curves(reader: Any) -> None:
-    """Warns if an ``EventAccumulator`` reads a single file in a directory that an earlier attempt has written to."""
-    run = current_run()
-    path = getattr(reader, "path", "")
-    if run is None or not run.is_in_script or not os.path.isfile(path):
-        return
-    directory = os.path.dirname(spelling.spelled(os.fspath(path)))
-    if any(os.path.dirname(each) == directory and os.path.exists(each) for each in run.outputs.journal.marks["events"]):
-        tell_user(
-            f"the script reads a single file of TensorBoard in {shown_path(directory)}, where each restart has "
-            "begun a new one. A plot of that file has only a part of the curves, but TensorBoard shows them whole"
-        )

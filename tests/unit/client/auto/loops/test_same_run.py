@@ -182,14 +182,26 @@ def test_all_ways_to_look_for_a_hidden_file_agree(trial, tmp_path, script):
     check_same_tree(trial, tmp_path, script)
 
 
-def test_a_script_that_reads_its_curves_is_told_that_they_are_split(trial, tmp_path, script):
-    set_up = "from torch.utils.tensorboard import SummaryWriter\nboard = SummaryWriter('board')"
-    write(script, set_up, step="board.add_scalar('total', total, 4 * epoch + step)")
-    plot = "from tensorboard.backend.event_processing.event_accumulator import EventAccumulator as Reader"
-    script.write_text(f"{script.read_text()}board.close()\n{plot}\nReader(glob.glob('board/*')[0]).Reload()\n")
-    assert (trial(calm := tmp_path / "calm", script), notes(calm)) == (0, [])
-    assert [trial(tmp_path, script, kill_at=13), trial(tmp_path, script)] == [KILLED, 0]
-    assert "reads a single file of TensorBoard in board, where each restart has begun a new one" in read(tmp_path)
+PLOT = """\
+board.close()
+from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
+readers = [EventAccumulator(name).Reload() for name in sorted(glob.glob("board/*.main"))%s]
+print("steps", [each.step for reader in readers if reader.Tags()["scalars"] for each in reader.Scalars("total")])
+"""
+
+
+@pytest.mark.parametrize("files", ["[:1]", "[-1:]", ""], ids=["first", "last", "all"])
+def test_a_script_that_reads_its_curves_gets_each_point_once(trial, tmp_path, script, files):
+    set_up = "from torch.utils.tensorboard import SummaryWriter\n"
+    set_up += "other, board = SummaryWriter('board'), SummaryWriter('board', filename_suffix='.main')"
+    write(script, set_up, step="other.add_scalar('total', 0, 99); board.add_scalar('total', total, 4 * epoch + step)")
+    script.write_text(script.read_text() + PLOT % files)
+    calm = tmp_path / "calm"
+    out = tmp_path / "out"
+    assert [trial(calm, script), trial(out, script, kill_at=13), trial(out, script)] == [0, KILLED, 0]
+    assert len([*out.glob("board/*.main")]) == 2
+    (expected,) = (line for line in read(calm).splitlines() if line.startswith("steps [0, 1, 2,"))
+    assert expected in read(out).splitlines()
 
 
 def test_a_later_job_in_the_same_runs_keeps_its_files(trial, tmp_path, script):
