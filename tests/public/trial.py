@@ -39,7 +39,7 @@ OF_A_START = re.compile(r"\d[-_\d]{9,}(\.\d+)?|\d\d-\d\d-\d\d")
 """A date or a time in the name of a file."""
 DATED_FOLDER = re.compile(r"\b\d{8}-\d{6}\b")
 """The date of an output folder, in the arguments that a trainer logs as text."""
-NOT_COMPARED = re.compile(r"^data/|\.tfevents\.|(^|/)(wandb|__pycache__)/|_time\.png$")
+NOT_COMPARED = re.compile(r"^data/|\.tfevents\.|(^|/)(wandb|__pycache__)/|(time|_per_second)\.png$")
 """Inputs, plots of durations, and the files of which each start has its own. The points in the last are compared."""
 NOTES = re.compile(r"^note: (?!resuming from|the run keeps).*|warning: .*|resumed from .*", re.MULTILINE)
 COPIES = 1.2
