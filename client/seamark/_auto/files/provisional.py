@@ -13,6 +13,7 @@ import json
 import os
 import shutil
 import socket
+import time
 from collections.abc import Callable, Iterable
 from pathlib import Path
 
@@ -20,6 +21,7 @@ from seamark._auto.files.log_copies import parsed
 from seamark._auto.record.events import RunRecord
 from seamark._auto.record.names import DIRECTORY, checksum
 from seamark._base import files
+from seamark._base.system_calls import birth_of
 
 JOURNAL = "journal"
 
@@ -43,6 +45,7 @@ class ProvisionalFiles:
         self.after_take_back: Callable[[], object] = bool
         self._folder: Path | None = None
         """Where the versions are kept; None unless a resume is provisional."""
+        self._began_at = 0.0
         self._known: set[str] = set()
         """The paths that this process has added to the journal."""
 
@@ -57,6 +60,7 @@ class ProvisionalFiles:
         Without a time, no fall can follow, and no versions are kept.
         """
         record = self._record
+        self._began_at = time.time()
         # A run in a bucket has no directory on this host, and may share the working directory with other runs.
         parent = Path(next(iter(record.local_places), record.absolute(".")))
         owner = checksum((socket.gethostname(), record.places[:1], loop))
@@ -88,6 +92,11 @@ class ProvisionalFiles:
     def _keep(self, path: str, *, may_link: bool) -> None:
         assert self._folder is not None
         if path in self._known or self._is_log(path) or os.path.islink(path) or not os.path.isfile(path):
+            return
+        seconds, nanoseconds = birth_of(path) or (0, 0)
+        if seconds + nanoseconds / 1e9 >= self._began_at:
+            # The steps have created it in a way that no hook follows, as ``tempfile`` does.
+            self._note(path, None)
             return
         kept = self._folder / os.urandom(8).hex()
         with contextlib.suppress(OSError):
