@@ -76,8 +76,15 @@ def out(tmp_path: Path) -> Path:
     return tmp_path / "out"
 
 
-def test_a_replay_leaves_no_trace_of_the_wrong_resume(trial, out, script):
-    write(script, step="open(f'sample-{loss:.6f}.bin', 'wb').write(bytes(100))")
+SAMPLES = {
+    "open": "open(f'sample-{loss:.6f}.bin', 'wb').write(bytes(100))",
+    "tempfile": "os.replace(tempfile.NamedTemporaryFile(dir='.', delete=False).name, f'sample-{loss:.6f}.bin')",
+}
+
+
+@pytest.mark.parametrize("writer", SAMPLES)
+def test_a_replay_leaves_no_trace_of_the_wrong_resume(trial, out, script, writer):
+    write(script, "import tempfile", step=SAMPLES[writer])
     assert trial(out, script, kill_at=AFTER_STEP_15) == KILLED
     assert [trial(out, script), trial(out, script)] == [FELL, 0], read(out)
     assert falls(out) == [Rung.REPLAY]
@@ -93,6 +100,29 @@ def test_a_later_failure_skips_the_rung_that_has_failed(trial, out, script, is_n
         assert trial(out, script, ends_job=True) == 0
     assert trial(out, script) == 0, read(out)
     assert falls(out) == [Rung.REPLAY, Rung.REPLAY]
+    check_like_plain_python(trial, out, script)
+
+
+MICRO_BATCHES = """\
+import torch
+from parts import build, finish, update
+
+model, optimizer = build()
+for epoch in range(3):
+    for batch in torch.utils.data.DataLoader(torch.linspace(0, 1, 160).view(40, 4), batch_size=8):
+        for step, part in enumerate(batch.split(4)):
+            model(part).square().mean().backward()
+        update(optimizer, model(batch).square().mean())
+finish(model)
+"""
+
+
+@pytest.mark.parametrize("updates_before", [8, 11], ids=["in an epoch", "at its start"])
+def test_a_micro_batch_is_not_compared_with_its_batch(trial, out, script, updates_before):
+    """A new process follows the inner loop until it has seen that it makes no update."""
+    script.write_text(MICRO_BATCHES)
+    assert [trial(out, script, kill_at=2 * updates_before), trial(out, script)] == [KILLED, 0], read(out)
+    assert not falls(out)
     check_like_plain_python(trial, out, script)
 
 

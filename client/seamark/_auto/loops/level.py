@@ -130,6 +130,7 @@ class Level:
     def __init__(self, site: Site, number: int) -> None:
         self.site, self.number, self.source = site, number, Source()
         self.items = _LoopItems(self.source, 0, own_rank(), f"the loop at {site}")
+        self.items.loop = site.name
         self.number_in_parent = self.counted = 0
         self.start: Start | None = None
         self.trains = self.has_inner = self.has_older_variables = self.is_exhausted = False

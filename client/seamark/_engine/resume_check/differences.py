@@ -14,6 +14,7 @@ from seamark._storage.traces import (
     BATCH,
     BEFORE_STEP,
     DATA,
+    LOOP,
     MACHINE,
     OPTIMIZER,
     OPTIMIZER_STATE,
@@ -110,6 +111,8 @@ class StepJudge:
             return
 
     def _of_item(self, before: StepRecord, now: StepRecord) -> Iterator[Difference]:
+        if is_other(LOOP, before, now):
+            return
         # The numbers and strings of an item without arrays may be time stamps, which the model does not see.
         is_unseen = bool(now.losses) and before.losses[:1] == now.losses[:1]
         if is_other(DATA, before, now) or (is_other(BATCH, before, now) and not is_unseen):

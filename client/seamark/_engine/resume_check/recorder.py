@@ -24,6 +24,7 @@ from seamark._storage.traces import (
     BATCH,
     DATA,
     GRADIENTS,
+    LOOP,
     OPTIMIZER,
     OPTIMIZER_STATE,
     RNG,
@@ -245,6 +246,7 @@ class Recorder:
         digests[STEPS_ON_GPU] = 0
         if epoch and (traced := epoch.traced_batch).digest:
             digests[DATA if traced.has_data else BATCH] = traced.digest
+            digests[LOOP] = zlib.crc32(ascii(epoch.loop).encode())
         return digests | machine_digests()
 
 

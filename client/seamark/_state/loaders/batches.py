@@ -577,6 +577,9 @@ class Epoch[Batch](Batches[Batch]):
     This lets a loop fetch the next batch before it takes a snapshot. A restart never treats that batch's step as done.
     """
 
+    loop = ""
+    """The name of the loop that takes the batches, if it is one of several. It survives most edits."""
+
     def __init__(self, loader: Iterable[Batch], number: int, rank: int, call: str = "state.epoch()") -> None:
         super().__init__(loader, None, None, rank, call=call)
         # A loader of Accelerate counts its epochs itself, and shuffles by that number.
