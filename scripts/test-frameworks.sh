@@ -125,8 +125,8 @@ test_set() {
         # Each gets its own environment, because their requirements conflict.
         line=$(PYTHONPATH=tests .venv/bin/python -m public --requirements "${1#*:}")
         read -r -a row <<<"$line"
-        # The release of datasets that it pins can't pickle on a newer Python.
-        [[ ${row[0]} != llamafactory ]] || local AT_MOST=3.13
+        # On a newer Python, LLaMA-Factory's datasets can't pickle, and ESPnet's workers import it again in each epoch.
+        [[ ${row[0]} != @(llamafactory|espnet) ]] || local AT_MOST=3.13
         install "${row[@]:1}"
         # The older transformers that some of them need can't be imported beside it.
         [[ ${row[0]} != @(llamafactory|swift) ]] || python -m pip uninstall --quiet --yes kernels
