@@ -1,4 +1,4 @@
-"""The system calls that many builds of CPython lack: pidfds, files in memory, their seals, and ``statx``.
+"""The system calls that many builds of CPython lack: pidfds, files in memory, and their seals.
 
 A Python that was built for an old C library, as conda-forge's are, lacks them on every kernel. So they are made through
 ctypes, and in the same way on every Python. They raise ``OSError`` as those in ``os`` do.
@@ -9,12 +9,10 @@ library.
 
 from __future__ import annotations
 
-import contextlib
 import ctypes
 import errno
 import fcntl
 import os
-import struct
 
 OLDEST_KERNEL = "5.4"
 """The first Linux that has all of these calls."""
@@ -25,11 +23,8 @@ _P_PIDFD = 3
 _MFD_CLOEXEC, _MFD_ALLOW_SEALING = 1, 2
 _F_ADD_SEALS = 1033
 _F_SEAL_SEAL, _F_SEAL_SHRINK, _F_SEAL_GROW = 1, 2, 4
-_AT_FDCWD = -100
-_STATX_BTIME = 0x800
-_BTIME_OFFSET = 80
 
-# These calls do not block, so they keep the interpreter's lock: to get it back could take milliseconds.
+# None of the calls blocks, so they keep the interpreter's lock: to get it back could take milliseconds.
 _libc = ctypes.PyDLL(None, use_errno=True)
 
 
@@ -103,13 +98,3 @@ def _checked(result: int) -> int:
         number = ctypes.get_errno()
         raise OSError(number, os.strerror(number))
     return result
-
-
-def birth_of(path: str) -> tuple[int, int] | None:
-    """Returns the seconds and nanoseconds of a file's creation. Both are 0 if its file system does not keep them."""
-    status = ctypes.create_string_buffer(256)
-    with contextlib.suppress(AttributeError):  # an old C library
-        # This call may wait for a disk, so it releases the interpreter's lock.
-        if not ctypes.CDLL(None).statx(_AT_FDCWD, os.fsencode(path), 0, _STATX_BTIME, status):
-            return struct.unpack_from("qI", status, _BTIME_OFFSET)
-    return None

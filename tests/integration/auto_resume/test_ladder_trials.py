@@ -79,12 +79,13 @@ def out(tmp_path: Path) -> Path:
 SAMPLES = {
     "open": "open(f'sample-{loss:.6f}.bin', 'wb').write(bytes(100))",
     "tempfile": "os.replace(tempfile.NamedTemporaryFile(dir='.', delete=False).name, f'sample-{loss:.6f}.bin')",
+    "memmap": "numpy.memmap(new := os.urandom(8).hex(), mode='w+', shape=4); os.replace(new, f'sample-{loss:.6f}.bin')",
 }
 
 
 @pytest.mark.parametrize("writer", SAMPLES)
 def test_a_replay_leaves_no_trace_of_the_wrong_resume(trial, out, script, writer):
-    write(script, "import tempfile", step=SAMPLES[writer])
+    write(script, "import numpy, tempfile", step=SAMPLES[writer])
     assert trial(out, script, kill_at=AFTER_STEP_15) == KILLED
     assert [trial(out, script), trial(out, script)] == [FELL, 0], read(out)
     assert falls(out) == [Rung.REPLAY]

@@ -13,15 +13,14 @@ import json
 import os
 import shutil
 import socket
-import time
 from collections.abc import Callable, Iterable
 from pathlib import Path
 
+from seamark._auto.files import spelling
 from seamark._auto.files.log_copies import parsed
 from seamark._auto.record.events import RunRecord
 from seamark._auto.record.names import DIRECTORY, checksum
 from seamark._base import files
-from seamark._base.system_calls import birth_of
 
 JOURNAL = "journal"
 
@@ -45,9 +44,10 @@ class ProvisionalFiles:
         self.after_take_back: Callable[[], object] = bool
         self._folder: Path | None = None
         """Where the versions are kept; None unless a resume is provisional."""
-        self._began_at = 0.0
         self._known: set[str] = set()
         """The paths that this process has added to the journal."""
+        self._created: set[str] = set()
+        """The paths from `before_creation`."""
 
     @property
     def is_on(self) -> bool:
@@ -60,7 +60,6 @@ class ProvisionalFiles:
         Without a time, no fall can follow, and no versions are kept.
         """
         record = self._record
-        self._began_at = time.time()
         # A run in a bucket has no directory on this host, and may share the working directory with other runs.
         parent = Path(next(iter(record.local_places), record.absolute(".")))
         owner = checksum((socket.gethostname(), record.places[:1], loop))
@@ -80,6 +79,11 @@ class ProvisionalFiles:
         else:
             self._note(path, None)
 
+    def before_creation(self, path: str) -> None:
+        """Notes that a library may create ``path``, as ``tempfile`` does. It counts once the script takes it away."""
+        if self._folder is not None and not os.path.lexists(path):
+            self._created.add(spelling.spelled(path))
+
     def before_leaving(self, path: str) -> None:
         """Notes that the script is about to remove, rename or replace ``path``, which may be a directory."""
         if self._folder is None or self._is_log(parsed(path).log):
@@ -93,9 +97,7 @@ class ProvisionalFiles:
         assert self._folder is not None
         if path in self._known or self._is_log(path) or os.path.islink(path) or not os.path.isfile(path):
             return
-        seconds, nanoseconds = birth_of(path) or (0, 0)
-        if seconds + nanoseconds / 1e9 >= self._began_at:
-            # The steps have created it in a way that no hook follows, as ``tempfile`` does.
+        if path in self._created:
             self._note(path, None)
             return
         kept = self._folder / os.urandom(8).hex()
@@ -153,3 +155,4 @@ class ProvisionalFiles:
             shutil.rmtree(self._folder, ignore_errors=True)
         self._folder = None
         self._known = set()
+        self._created = set()

@@ -257,6 +257,7 @@ def _open(run: ScriptRun, original: Original, file: Any, mode: Any = "r", *more:
     caller = sys._getframe(1).f_globals.get("__name__")
     if caller == "numpy._core.memmap":
         if "+" in mode and (path := path_of_script(run, file, writes=True)):
+            outputs.provisional.before_creation(path)
             outputs.writers.before_update(path, "mapped", empties="w" in mode)
             outputs.note_sighting(path, "opened")
         elif "+" not in mode:
@@ -377,6 +378,7 @@ def _open_descriptor(run: ScriptRun, original: Original, path: Any, flags: int, 
     if not real:
         if writes:
             outputs.writers.ignore(path)
+            outputs.provisional.before_creation(os.fsdecode(path))
         if flags & os.O_ACCMODE != os.O_RDONLY and named.get("dir_fd") is None:
             note_unwatched(run, path)
         return original(path, flags, *more, **named)

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import io
 import os
 import re
+import struct
 import time
 from collections.abc import Iterable
 from pathlib import Path
@@ -15,7 +17,7 @@ from seamark._base.disk_space import nearest_existing
 from seamark._base.environment import AUTO_RESUME
 from seamark._base.files import UNFINISHED
 from seamark._base.proc import stat_fields
-from seamark._base.system_calls import birth_of, memfd_create
+from seamark._base.system_calls import memfd_create
 from seamark._objects.mount import DRIVERS
 
 NETWORK = re.compile(
@@ -25,6 +27,7 @@ OF_HYPERVISOR = ("virtiofs", "9p")
 """Some GPU clouds give their shared file systems to a virtual machine in these ways."""
 OF_SANDBOX = ("none", "kataShared")
 """The sources under which gVisor and Kata mount a container's own disks in the same ways."""
+AT_FDCWD, STATX_BTIME, BTIME_OFFSET = -100, 0x800, 80
 INHERITED = "seamark-inherited"
 """The name of the file in memory that lists the descriptors which a forked child has got from its parent."""
 
@@ -93,7 +96,11 @@ def boot_id() -> str:
 
 
 def _birth(path: str) -> str:
-    return "{}.{}".format(*birth) if (birth := birth_of(path)) else ""
+    status = ctypes.create_string_buffer(256)
+    with contextlib.suppress(AttributeError):  # an old C library
+        if not ctypes.CDLL(None).statx(AT_FDCWD, os.fsencode(path), 0, STATX_BTIME, status):
+            return "{}.{}".format(*struct.unpack_from("qI", status, BTIME_OFFSET))
+    return ""
 
 
 class HostWriters(NamedTuple):
