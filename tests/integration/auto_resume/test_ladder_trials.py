@@ -15,12 +15,16 @@ SCRIPT = """\
 import ctypes, os, signal, torch
 from parts import build, finish, update
 from seamark._base import ladder
+from seamark._base.patching import after_call
 from seamark._engine import anchors
+from seamark._engine.snapshots import Snapshots
 from seamark._state.known_losses import note_obstacle
 from seamark._storage.disk.disk_storage import wait_for_writes
 
 # On a busy machine, the run would leave anchors out.
 anchors.MOST_BLOCKED = anchors.MOST_WRITING = 1e6
+# A write begins in the thread of the vote, and a snapshot that meets a running write is left out too.
+after_call(Snapshots, "take", Snapshots.last_vote)
 libc = ctypes.CDLL(None)
 libc.srand48(1)
 model, optimizer = build()
