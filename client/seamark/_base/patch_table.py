@@ -141,7 +141,8 @@ PERMANENT = (
     Patch("tensorboard.summary.writer.event_file_writer.EventFileWriter.{__init__,add_event,close}",
           "_auto/hooks/loggers.py", When.AUTO, "Truncate event files on resume, so each point appears once."),
     Patch("tensorboard.backend.event_processing.event_accumulator.EventAccumulator.__init__",
-          "_auto/hooks/event_readers.py", When.AUTO, "Give a script that reads one event file the whole curves."),
+          "_auto/hooks/trackers/event_files.py", When.AUTO,
+          "Give a script that reads one event file the whole curves."),
     Patch("optuna.trial.Trial.__init__", "_auto/hooks/loggers.py", When.AUTO,
           "Add the trial's parameters to the run's fingerprint."),
     Patch("concurrent.futures.{thread.ThreadPoolExecutor.submit,process.ProcessPoolExecutor.submit} "

@@ -14,8 +14,7 @@ from typing import Any
 from seamark._auto.files import spelling
 from seamark._auto.files.classifying import decide
 from seamark._auto.files.policy import Action, Operation
-from seamark._auto.hooks import event_readers
-from seamark._auto.hooks.trackers import mlflow_runs, points, runs, wandb_rows, wandb_runs
+from seamark._auto.hooks.trackers import event_files, mlflow_runs, points, runs, wandb_rows, wandb_runs
 from seamark._auto.phases import REPEATED_CODE, REPLAY
 from seamark._auto.run.script_run import current_run
 from seamark._base.after_import import AfterImport
@@ -36,7 +35,7 @@ def install() -> None:
         "mlflow.tracking.client": mlflow_runs.patch_client,
         "mlflow.utils.async_logging.async_logging_queue": mlflow_runs.patch_queue,
         "tensorboard.summary.writer.event_file_writer": _patch_tensorboard,
-        event_readers.READER: event_readers.patch_reader,
+        event_files.READER: event_files.patch_reader,
         "optuna.trial": lambda module: after_call(module.Trial, "__init__", _note_trial),
     }
     hooks = list(patches.items())

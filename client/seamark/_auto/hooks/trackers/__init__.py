@@ -6,4 +6,5 @@ wandb_runs   continues a W&B run, and its directory
 wandb_rows   gives W&B the rows and the summary of an undisturbed run
 wandb_files  finds the last row in the files of an offline run
 mlflow_runs  continues an MLflow run, and leaves out the points that its server has
+event_files  gives a script that reads one of TensorBoard's files the whole curves
 """
