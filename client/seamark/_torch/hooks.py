@@ -6,6 +6,7 @@ import contextlib
 import functools
 import inspect
 import sys
+import traceback
 import weakref
 from collections.abc import Callable
 from typing import Any, ClassVar, Protocol
@@ -44,6 +45,13 @@ compiler_callback: Callable[[], Any] = callback_getter()
 def _call_outside_compiler(function: Callable[[Any], object], argument: Any) -> None:
     """Calls ``function`` outside the compiler. Decorating each hook instead would slow down recorded steps."""
     function(argument)
+
+
+def is_inferring_shapes() -> bool:
+    """Whether a pipeline's last stage is trying its loss function, as it does in the first step of each process."""
+    if "torch.distributed.pipelining" not in sys.modules:
+        return False
+    return any(frame.f_code.co_name == "_backward_metadata_inference" for frame, _ in traceback.walk_stack(sys._getframe()))
 
 
 class BackwardHook:

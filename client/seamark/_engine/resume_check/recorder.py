@@ -33,7 +33,7 @@ from seamark._storage.traces import (
     StepRecord,
 )
 from seamark._torch import gpu
-from seamark._torch.hooks import BackwardHook
+from seamark._torch.hooks import BackwardHook, is_inferring_shapes
 from seamark._torch.modules import loss_scale
 from seamark._torch.tensors import has_memory, local
 from seamark._worker.activity.steps import timed
@@ -151,6 +151,9 @@ class Recorder:
         self._observations.append(observation)
 
     def _before_backward(self, outputs: Any) -> None:
+        # A chunked loss runs backward passes there, which the same step lacks in another process.
+        if is_inferring_shapes():
+            return
         self._passes += 1
         if self.losses < MOST_LOSSES:
             self._observe(next(iter(outputs), None))

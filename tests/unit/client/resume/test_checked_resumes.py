@@ -94,6 +94,38 @@ def test_each_source_is_checked(verdicts, tmp_path, source, hidden, outcome):
     assert hidden or verdict.compared == (1 if source == "SIGTERM" else 12 - verdict.resumed_from)
 
 
+@pytest.mark.usefixtures("mesh")
+def test_the_backward_passes_with_which_a_pipeline_infers_its_shapes_are_not_compared(verdicts):
+    from torch.distributed.pipelining import PipelineStage, ScheduleGPipe
+
+    if not hasattr(PipelineStage, "_backward_metadata_inference"):
+        pytest.skip("this torch infers the shapes without the loss")
+
+    def chunked_loss(output, target):
+        leaf = output.detach().requires_grad_()
+        (leaf - target).square().mean().backward()
+        return (output * leaf.grad).sum()
+
+    def train_pipeline(fails_at=None):
+        torch.manual_seed(0)
+        model = torch.nn.Linear(4, 4)
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        schedule = ScheduleGPipe(PipelineStage(model, 0, 1, torch.device("cpu")), 2, loss_fn=chunked_loss)
+        for step in seamark.track(None, model=model, optimizer=optimizer, max_overhead=1e-9).steps(20):
+            if step == fails_at:
+                raise Failure
+            schedule.step(torch.randn(8, 4), target=torch.randn(8, 4))
+            optimizer.step()
+            optimizer.zero_grad()
+
+    with pytest.raises(Failure):
+        train_pipeline(fails_at=12)
+    new_process()
+    train_pipeline()
+    (verdict,) = verdicts()
+    assert (verdict.outcome, verdict.resumed_from > 0) == ("identical", True), verdict.text
+
+
 def test_a_resume_from_memory_takes_no_snapshot_before_the_failed_step(verdicts, tmp_path, monkeypatch):
     fail(tmp_path, step=30)
     steps, begin_copy = [], MemoryStorage.begin_copy
