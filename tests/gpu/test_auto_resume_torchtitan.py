@@ -17,7 +17,14 @@ from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 
 from support.checkout import PROGRAMS
 from support.standalone import standalone, torchrun
-from support.unchanged_scripts import WITH_FAULTS, check_same_training, record_report, train_plainly, train_with_faults
+from support.unchanged_scripts import (
+    WITH_FAULTS,
+    check_same_training,
+    record_report,
+    steps_by_process,
+    train_plainly,
+    train_with_faults,
+)
 from support.verifying import verifying
 from support.with_torchtitan import PRELOAD, RECIPES, VERSION, assets_in, needs_torchtitan, titan
 
@@ -92,6 +99,15 @@ def test_the_same_command_continues_at_the_step_of_a_sigterm(home: Path, plain: 
     assert "outputs/_seamark or use --from-scratch" in terminal
 
 
+def test_a_replay_loads_none_of_the_runs_own_checkpoints(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("HIDDEN_STATE", "1")
+    terminal = train_with_faults(home, "update:6", titan("fsdp"), *PRELOAD, timeout=600.0)
+    assert "falls back to a replay from step 0" in terminal
+    plain = train_plainly(home / "plain", titan("fsdp"))
+    assert steps_by_process(home / "out", 0)[-1:] == steps_by_process(plain, 0)
+    check_same_files(home / "out", plain)
+
+
 def test_tensor_parallelism_and_a_loader_with_a_worker_survive_two_faults_between_checkpoints(home: Path) -> None:
     terminal = train_with_faults(home, "evaluation:6,backward:7", titan("tensor_parallel"), *PRELOAD, timeout=600.0)
     plain = train_plainly(home / "plain", titan("tensor_parallel"))
@@ -140,7 +156,7 @@ def test_only_a_shuffled_stream_has_a_buffer_that_is_lost(is_stream: bool, is_sh
     import datasets
     from torchtitan.hf_datasets import DatasetConfig, text_datasets
 
-    from seamark._auto.trainers.torchtitan.loop import has_shuffle_buffer
+    from seamark._auto.trainers.torchtitan.streams import has_shuffle_buffer
 
     data = datasets.Dataset.from_dict({"text": [*"abcd"]})
     data = data.to_iterable_dataset() if is_stream else data
@@ -150,6 +166,32 @@ def test_only_a_shuffled_stream_has_a_buffer_that_is_lost(is_stream: bool, is_sh
         config = text_datasets.HuggingFaceTextDataLoader.Config(dataset="own")
         loader = config.build(dp_world_size=2, dp_rank=0, tokenizer=None, seq_len=4, local_batch_size=1)
     assert has_shuffle_buffer(loader) == (is_stream and is_shuffled)
+
+
+@only_0_3
+@pytest.mark.parametrize("start_method", ["fork", "spawn"])
+def test_a_worker_reports_the_position_of_each_batch_and_the_one_that_it_has_loaded(recipes, start_method: str) -> None:
+    from torchtitan.components.tokenizer import HuggingFaceTokenizer
+
+    from seamark._auto.trainers.torchtitan.streams import true_positions
+
+    words = HuggingFaceTokenizer.Config().build(tokenizer_path=recipes.ASSETS)
+
+    def new_loader(workers: int):
+        config = recipes.HuggingFaceTextDataLoader.Config(dataset="stream", num_workers=workers)
+        return config.build(dp_world_size=1, dp_rank=0, tokenizer=words, seq_len=16, local_batch_size=2)
+
+    expected = [labels for _, labels in itertools.islice(new_loader(0), 3)]
+    state = {}
+    # The second loader is lost before its first batch.
+    for count in (1, 0, 2):
+        loader = new_loader(1)
+        loader.multiprocessing_context = start_method
+        with true_positions(loader):
+            loader.load_state_dict(state)
+            for _, labels in itertools.islice(loader, count):
+                assert torch.equal(labels, expected.pop(0))
+            state = loader.state_dict()
 
 
 @pytest.fixture
@@ -164,7 +206,7 @@ def recipes(monkeypatch: pytest.MonkeyPatch):
 def test_a_buffer_that_is_lost_is_found_behind_a_grain_loader(recipes) -> None:
     from torchtitan.components.tokenizer import HuggingFaceTokenizer
 
-    from seamark._auto.trainers.torchtitan.loop import has_shuffle_buffer
+    from seamark._auto.trainers.torchtitan.streams import has_shuffle_buffer
 
     source = recipes.STREAM.build()
     source._dataset = source._dataset.shuffle(seed=1)
@@ -184,7 +226,7 @@ def test_a_grain_loader_goes_on_exactly_from_each_position(
     """Each batch comes from a new loader, so that one state follows from another, through several epochs."""
     from torchtitan.components import data, tokenizer
 
-    from seamark._auto.trainers.torchtitan.loop import has_shuffle_buffer
+    from seamark._auto.trainers.torchtitan.streams import has_shuffle_buffer
     from seamark._state.encoding import from_bytes, to_bytes
     from seamark._state.state_dicts import from_builtin, to_builtin
 

@@ -51,7 +51,8 @@ def is_inferring_shapes() -> bool:
     """Whether a pipeline's last stage is trying its loss function, as it does in the first step of each process."""
     if "torch.distributed.pipelining" not in sys.modules:
         return False
-    return any(frame.f_code.co_name == "_backward_metadata_inference" for frame, _ in traceback.walk_stack(sys._getframe()))
+    callers = (frame.f_code.co_name for frame, _ in traceback.walk_stack(sys._getframe()))
+    return "_backward_metadata_inference" in callers
 
 
 class BackwardHook:

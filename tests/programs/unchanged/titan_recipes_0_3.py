@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import dataclasses
 import logging
+import operator
 
 import datasets
 from torchtitan.hf_datasets import DatasetConfig
@@ -25,7 +26,7 @@ def stream(path):
 
 
 for loader in (texts, stream):
-    DATASETS[loader.__name__] = DatasetConfig(f"{ASSETS}/texts.txt", loader, lambda sample: sample["text"])
+    DATASETS[loader.__name__] = DatasetConfig(f"{ASSETS}/texts.txt", loader, operator.itemgetter("text"))
 
 
 class PlainAttention(ScaledDotProductAttention):

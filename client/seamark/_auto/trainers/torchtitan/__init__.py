@@ -1,1 +1,4 @@
-"""Snapshots inside torchtitan's trainer. ``loop`` attaches them, and ``parts`` adapts to torchtitan's releases."""
+"""Snapshots inside torchtitan's trainer.
+
+``loop`` attaches them, ``parts`` adapts to torchtitan's releases, and ``streams`` corrects its loaders' positions.
+"""

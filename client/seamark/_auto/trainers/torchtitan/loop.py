@@ -7,12 +7,10 @@ therefore repeats the previous step, and the trainer then saves and validates as
 from __future__ import annotations
 
 import contextlib
-import copy
 import functools
 from collections.abc import Callable, Iterator
 from typing import Any
 
-import datasets
 import torch
 from torchtitan.trainer import Trainer
 
@@ -20,8 +18,9 @@ from seamark._auto.adapters.attaching import Unsupported, attaching, refuse, sus
 from seamark._auto.adapters.attributes import Holder
 from seamark._auto.trainers.adapter import TrainerAdapter, refused_together
 from seamark._auto.trainers.torchtitan.parts import OF_ONE_PROCESS, TESTED, VERSION, Checkpoints, Method, Parts
+from seamark._auto.trainers.torchtitan.streams import has_shuffle_buffer, true_positions
 from seamark._base.ladder import Obstacle, Rung
-from seamark._base.patching import patch, replaced, wrapped
+from seamark._base.patching import patch, wrapped
 from seamark._objects.locations import problem_with
 from seamark._state.known_losses import note_obstacle
 from seamark._state.stateful import Value
@@ -29,9 +28,6 @@ from seamark._torch.group import own_rank
 from seamark._torch.tensors import locals_of, tensors_in
 from seamark._worker.activity.updates import UPDATES
 from seamark._worker.connection.notices import tell_user
-
-OF_LOADERS = ("torchtitan.", "torch.utils.data.", "grain.", "datasets.iterable_dataset")
-"""The modules whose objects are traversed to find the stages of a loader's streaming dataset."""
 
 
 @functools.cache
@@ -46,7 +42,6 @@ def attach() -> None:
                 refuse(why_not(trainer))
                 adapter = hooks.enter_context(TrainerAdapter(Parts(trainer).directory, trainer=trainer))
                 hooks.enter_context(TitanLoop(trainer, adapter).attached())
-                hooks.enter_context(_streams_keeping_their_position())
                 is_attached = True
             result = original_train(trainer, *arguments, **named)
             if is_attached:
@@ -93,6 +88,7 @@ class TitanLoop:
         if parts.checkpoints:
             hooks.append((parts.checkpoints.save, functools.partial(self._save, parts.checkpoints)))
         with contextlib.ExitStack() as stack:
+            stack.enter_context(true_positions(parts.loader))
             for method, hook in hooks:
                 if method:
                     stack.enter_context(wrapped(method.owner, **{method.name: hook}))
@@ -115,6 +111,10 @@ class TitanLoop:
             self._lifecycle.give_up(str(reason))
         else:
             self._note_shuffle_buffer()
+            if has_snapshot and adapter.run.descent.is_replay and parts.checkpoints:
+                # The checkpointer would go on from the newest checkpoint of the steps that are to be replayed.
+                with parts.checkpoints.as_before_training():
+                    return load(*arguments, **named)
         if adapter.saved is None:
             return load(*arguments, **named) if has_snapshot else is_loaded
         with _rates_staying_tensors(parts.optimizers):
@@ -200,41 +200,6 @@ class TitanLoop:
     def _name(self) -> str:
         name = ", ".join([f"torchtitan {VERSION}", *self._parts.parallelisms])
         return f"{self._kind} ({name})"
-
-
-def has_shuffle_buffer(loader: object) -> bool:
-    """Whether a loader reads a stream of ``datasets`` on which ``shuffle`` was called."""
-    waiting, seen = [loader], {id(loader)}
-    while waiting:
-        thing = waiting.pop()
-        if type(thing).__name__ == "BufferShuffledExamplesIterable":
-            return True
-        new = {id(part): part for part in _stages_in(thing) if id(part) not in seen}
-        seen.update(new)
-        waiting.extend(new.values())
-    return False
-
-
-def _stages_in(thing: object) -> list[object]:
-    if isinstance(thing, list | tuple):
-        return list(thing)
-    is_stage = any(kind.__module__.startswith(OF_LOADERS) for kind in type(thing).__mro__)
-    return list(getattr(thing, "__dict__", {}).values()) if is_stage else []
-
-
-def _streams_keeping_their_position() -> contextlib.AbstractContextManager[None]:
-    """Returns a context in which a streaming dataset reports its restored position right after loading it.
-
-    Unpatched, the dataset reports its start until it yields a sample. A loader's workers query it just then, so they
-    would repeat old samples after a second failure.
-    """
-    original_load = datasets.IterableDataset.load_state_dict
-
-    def load(stream: Any, state: dict[str, Any]) -> None:
-        original_load(stream, state)
-        stream._state_dict = copy.deepcopy(state)
-
-    return replaced(datasets.IterableDataset, load_state_dict=load)
 
 
 @contextlib.contextmanager

@@ -7,12 +7,15 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable
+from contextlib import AbstractContextManager
 from typing import Any, NamedTuple
 
 import torch
 import torchtitan
+from torchtitan.tools import filesystem
 from torchtitan.trainer import Trainer
 
+from seamark._base.patching import replaced
 from seamark._state.stateful import Value
 
 TESTED = ("0.3.0", "0.4.0")
@@ -58,6 +61,7 @@ class Checkpoints:
         self.save = _method(checkpointer, "save")
         self.is_due: Callable[[int, bool], bool] = checkpointer._should_save
         self.newest_step: Callable[[], int] = checkpointer._find_load_step
+        self._seed: str = checkpointer._create_checkpoint_id(0)
         self.added_states = {name: state for name, state in checkpointer.states.items() if name not in IN_CHECKPOINTS}
         self.is_writing()
         for function, arguments in ((checkpointer.save, (1, True)), (self.is_due, (1, True)), (self.newest_step, ())):
@@ -65,6 +69,11 @@ class Checkpoints:
                 inspect.signature(function).bind(*arguments)
             except TypeError as error:
                 raise TypeError(f"{getattr(function, '__name__', function)} has other parameters: {error}") from error
+
+    def as_before_training(self) -> AbstractContextManager[None]:
+        """Returns a context in which the checkpointer finds only its seed checkpoint, which is that of step 0."""
+        step = 0 if filesystem.isdir(self._seed) else -1
+        return replaced(self._checkpointer, _find_load_step=lambda *_, **__: step)
 
     def is_writing(self) -> bool:
         """Whether a checkpoint is being written in the background."""
