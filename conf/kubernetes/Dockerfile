@@ -1,5 +1,5 @@
 # The image of all pods. Build it in the root of the checkout:
-#   docker build -f conf/kubernetes/Dockerfile -t registry.example.org/seamark:0.8.0.dev0 .
+#   docker build -f conf/kubernetes/Dockerfile -t registry.example.org/seamark:0.8.0 .
 #
 # pip installs torch with CUDA. A base image that has torch, such as pytorch/pytorch, works too,
 # if its Python is 3.12 or newer.

@@ -39,7 +39,7 @@ spec:
       initContainers:
         # Seamark uses only keys that belong to its user and that no other user can read.
         - name: keys
-          image: registry.example.org/seamark:0.8.0.dev0
+          image: registry.example.org/seamark:0.8.0
           command: [sh, -ec]
           args:
             - |
@@ -54,7 +54,7 @@ spec:
             - {name: run, mountPath: /run/seamark}
       containers:
         - name: daemons
-          image: registry.example.org/seamark:0.8.0.dev0
+          image: registry.example.org/seamark:0.8.0
           command: [bash, /etc/seamark/run-daemons.sh, "lighthouse,coordinator"]
           securityContext: *restricted
           ports:

@@ -26,7 +26,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       initContainers:
         - name: keys
-          image: registry.example.org/seamark:0.8.0.dev0
+          image: registry.example.org/seamark:0.8.0
           command: [sh, -ec]
           args:
             - |
@@ -41,7 +41,7 @@ spec:
             - {name: run, mountPath: /run/seamark}
       containers:
         - name: run
-          image: registry.example.org/seamark:0.8.0.dev0
+          image: registry.example.org/seamark:0.8.0
           command: [seamark, run, --name, train, --nnodes, "2", --nproc-per-node, "2"]
           # /data is the shared volume in nodes.yaml. A node's other directories are deleted with its pod.
           args: [--checkpoint-dir, /data/train, examples/train_bytes.py]

@@ -9,7 +9,7 @@ resources:
 images:
   - name: registry.example.org/seamark
     newName: registry.example.org/seamark # your image
-    newTag: 0.8.0.dev0
+    newTag: 0.8.0
 replicas:
   - name: seamark-node
     count: 2 # as many as you have keys for

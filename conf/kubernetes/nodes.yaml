@@ -25,7 +25,7 @@ spec:
       initContainers:
         # The ranks get only the key of their node, and that of replica groups.
         - name: keys
-          image: registry.example.org/seamark:0.8.0.dev0
+          image: registry.example.org/seamark:0.8.0
           command: [sh, -ec]
           args:
             - |
@@ -40,7 +40,7 @@ spec:
             - {name: run, mountPath: /run/seamark}
       containers:
         - name: daemons
-          image: registry.example.org/seamark:0.8.0.dev0
+          image: registry.example.org/seamark:0.8.0
           command: [bash, /etc/seamark/run-daemons.sh, agent]
           env:
             - name: SEAMARK_AGENT_HOST

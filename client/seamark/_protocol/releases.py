@@ -1,6 +1,6 @@
 """This release, which each side of a connection tells in ZeroMQ's handshake. Peers need the same one."""
 
-VERSION = "0.8.0.dev0"
+VERSION = "0.8.0"
 """The version of Seamark. ``setup.cfg`` reads it from here."""
 PROPERTY = "X-Seamark"
 """The connection property with the release."""
