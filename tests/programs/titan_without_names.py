@@ -34,7 +34,8 @@ updates: list[object] = []
 
 def look_up(thing, name):
     caller = sys._getframe(1).f_globals["__name__"]
-    is_of_torch = name.startswith("__") or (issubclass(type(thing), torch.nn.Module) and hasattr(torch.nn.Module, name))
+    is_of_module = issubclass(type(thing), torch.nn.Module) and hasattr(torch.nn.Module, name)
+    is_of_torch = name.startswith("__") or is_of_module or name == "worker_init_fn"
     if caller.startswith(ADAPTER) and not is_of_torch:
         read[type(thing), name] = None
         if (type(thing), name) in hidden:
