@@ -3,18 +3,21 @@
 from __future__ import annotations
 
 import io
+import os
 from datetime import datetime
 
 import click
 import pytest
+from click.testing import CliRunner
 from msgspec.structs import replace
 from rich.console import Console
 
 from seamark._protocol.messages import Cause, Failure, Incident, RankPlace, ShardDecision, Stamps
 from seamarkd.cli.show.history import History, Target
-from seamarkd.cli.show.why import TargetParam
+from seamarkd.cli.show.why import TargetParam, why
 from seamarkd.cli.show.why_output import INCIDENTS_SHOWN, show_decisions, show_incidents
 from seamarkd.common.timeline import cost
+from seamarkd.config.directories import standalone_directory
 
 
 @pytest.mark.parametrize(
@@ -34,6 +37,17 @@ def test_the_target_is_a_job_a_rank_a_data_set_or_a_shard(text: str, target: Tar
 def test_a_wrong_target_is_refused_with_the_allowed_forms(text: str) -> None:
     with pytest.raises(click.BadParameter, match="JOB/DATASET/SHARD"):
         TargetParam().convert(text, None, None)
+
+
+def test_an_unknown_job_gets_the_names_of_the_newest_jobs_first(tmp_path, monkeypatch) -> None:
+    monkeypatch.setenv("XDG_RUNTIME_DIR", str(tmp_path))
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    for written_at, name in enumerate(("b", "c", "a")):
+        database = standalone_directory() / name / "manifest.db"
+        database.parent.mkdir()
+        database.touch()
+        os.utime(database, (written_at, written_at))
+    assert CliRunner().invoke(why, ["train"]).output.endswith(": a, c, b\n")
 
 
 def decision(number: int, shard: int = 1) -> ShardDecision:

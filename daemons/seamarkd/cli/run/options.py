@@ -130,7 +130,7 @@ _OPTIONS = (
         help="Move the job off a host, and put that in quarantine, if a rank there has become much slower than the "
         "others and stays so for this time, for example 300. Default: seamark status only names the rank.",
     ),
-    click.option("--name", help="The job's name. Default: the script's name and four random digits."),
+    click.option("--name", help="The job's name. Default: the script's name and four random characters."),
     click.option(
         "--resume/--no-resume",
         default=None,

@@ -53,7 +53,12 @@ class TargetParam(click.ParamType[Target]):
 
 @click.command()
 @click.argument("target", required=False, type=TargetParam())
-@click.option("--incident", "number", type=click.IntRange(min=1), help="Only this incident, with each rank's times.")
+@click.option(
+    "--incident",
+    "number",
+    type=click.IntRange(min=1),
+    help="Only this incident, with each rank's times if it has restarted in process.",
+)
 @click.option("--json", "as_json", is_flag=True, help="Print the records as JSON.")
 @click.option(
     "--perfetto",
@@ -94,7 +99,7 @@ def why(
         return _show_jobs(job_history.of_directory(checkpoint_dir), as_json=as_json)
     home = standalone_directory()
     if target is None:
-        job = latest_in(copies) if copies is not None else _latest_job(home)
+        job = latest_in(copies) if copies is not None else next(iter(_jobs_in(home)), "")
         if not job:
             raise click.UsageError(
                 f"which JOB? There is no standalone job in {home}; seamark status lists the jobs of the cluster"
@@ -103,7 +108,7 @@ def why(
     try:
         history = history_of(target, config, copies)
     except RefusedError as error:
-        known = listed(sorted(path.name for path in home.glob("*") if path.is_dir())) or "none"
+        known = listed(_jobs_in(home)) or "none"
         raise click.UsageError(f"{error}; standalone jobs in {home}: {known}") from None
     _select(history, target, number)
     is_whole = number is None and target == Target(target.job)
@@ -189,7 +194,7 @@ def _select(history: History, target: Target, number: int | None) -> None:
         history.decisions = [decision for decision in history.decisions if decision.member == member]
 
 
-def _latest_job(home: Path) -> str:
-    """The standalone job that was started last; empty if there is none."""
-    databases = sorted(home.glob("*/manifest.db"), key=lambda path: path.stat().st_mtime)
-    return databases[-1].parent.name if databases else ""
+def _jobs_in(home: Path) -> list[str]:
+    """Returns the names of the standalone jobs, the newest first."""
+    databases = sorted(home.glob("*/manifest.db"), key=lambda path: path.stat().st_mtime, reverse=True)
+    return [path.parent.name for path in databases]
