@@ -3,6 +3,7 @@
 The options are the keys of SETTINGS, and the words that the script looks for in OPTIONS.
 """
 
+import contextlib
 import hashlib
 import json
 import os
@@ -47,8 +48,17 @@ def loss_of(model, batch):
     return (model(batch)[:, 0] - batch.sum(1)).float().square().mean()
 
 
+@contextlib.contextmanager
+def gathered(weights, **options):
+    # Of several all-gathers, some releases wait only for the last, and Gloo may finish that one first.
+    with contextlib.ExitStack() as stack:
+        for weight in weights:
+            stack.enter_context(deepspeed.zero.GatheredParameters(weight, **options))
+        yield
+
+
 def whole_weights(model):
-    with deepspeed.zero.GatheredParameters(list(model.parameters())):
+    with gathered(model.parameters()):
         return torch.cat([weight.detach().float().flatten().cpu() for weight in model.parameters()])
 
 
@@ -109,7 +119,7 @@ def train_on(batch):
 
 def update_average():
     for mean, weight in zip(average.parameters(), model.parameters(), strict=True):
-        with deepspeed.zero.GatheredParameters([mean, weight], modifier_rank=0):
+        with gathered([mean, weight], modifier_rank=0):
             mean.data.lerp_(weight.data, 0.5)
 
 
