@@ -5,6 +5,7 @@ All names are looked up before the training begins, so that one which has change
 
 from __future__ import annotations
 
+import functools
 import inspect
 from collections.abc import Callable
 from contextlib import AbstractContextManager
@@ -12,7 +13,6 @@ from typing import Any, NamedTuple
 
 import torch
 import torchtitan
-from torchtitan.tools import filesystem
 from torchtitan.trainer import Trainer
 
 from seamark._base.patching import replaced
@@ -61,7 +61,7 @@ class Checkpoints:
         self.save = _method(checkpointer, "save")
         self.is_due: Callable[[int, bool], bool] = checkpointer._should_save
         self.newest_step: Callable[[], int] = checkpointer._find_load_step
-        self._seed: str = checkpointer._create_checkpoint_id(0)
+        self._has_seed = functools.partial(torchtitan.tools.filesystem.isdir, checkpointer._create_checkpoint_id(0))
         self.added_states = {name: state for name, state in checkpointer.states.items() if name not in IN_CHECKPOINTS}
         self.is_writing()
         for function, arguments in ((checkpointer.save, (1, True)), (self.is_due, (1, True)), (self.newest_step, ())):
@@ -72,7 +72,7 @@ class Checkpoints:
 
     def as_before_training(self) -> AbstractContextManager[None]:
         """Returns a context in which the checkpointer finds only its seed checkpoint, which is that of step 0."""
-        step = 0 if filesystem.isdir(self._seed) else -1
+        step = 0 if self._has_seed() else -1
         return replaced(self._checkpointer, _find_load_step=lambda *_, **__: step)
 
     def is_writing(self) -> bool:
