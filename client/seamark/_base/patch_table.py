@@ -234,9 +234,14 @@ TEMPORARY = (
     Patch("torchtitan.trainer.Trainer.{train_step,should_continue_training}", "_auto/trainers/torchtitan/loop.py",
           When.AUTO, "Take and restore snapshots. The checkpointer's `save` and `load`, the engine's `load_checkpoint` "
           "and `optim_step`, and the validator's `validate` are wrapped too."),
+    Patch("torchtitan.components.checkpointer.dcp.CheckpointManager._find_load_step",
+          "_auto/trainers/torchtitan/parts.py", When.RESUME, "Begin a replay without the checkpoints of its steps."),
     Patch("datasets.IterableDataset.load_state_dict", "_auto/trainers/torchtitan/streams.py", When.RESUME,
-          "With torchtitan, keep a restored stream's position through a second failure. The loader's `worker_init_fn` "
-          "takes this to its workers, and lets their datasets report copies of their states."),
+          "With torchtitan, keep a restored stream's position through a second failure."),
+    Patch("torch.utils.data.DataLoader.worker_init_fn "
+          "torchtitan.hf_datasets.text_datasets.HuggingFaceTextDataset.state_dict?",
+          "_auto/trainers/torchtitan/streams.py", When.AUTO,
+          "With torchtitan, let a loader's workers keep that position too, and report copies of their states."),
     Patch(f"{_C10D}._new_process_group_helper torch.distributed.rendezvous._rendezvous_handlers",
           "_torch/rendezvous.py", When.WRAPPER, "Give each restart its own store."),
     Patch(f"{_C10D}._new_process_group_helper torch.distributed.ProcessGroup.split_group?", "_torch/gloo_sockets.py",

@@ -13,8 +13,9 @@ from msgspec.structs import replace
 from rich.console import Console
 
 from seamark._protocol.messages import Cause, Failure, Incident, RankPlace, ShardDecision, Stamps
+from seamarkd.cli.main import cli
 from seamarkd.cli.show.history import History, Target
-from seamarkd.cli.show.why import TargetParam, why
+from seamarkd.cli.show.why import TargetParam
 from seamarkd.cli.show.why_output import INCIDENTS_SHOWN, show_decisions, show_incidents
 from seamarkd.common.timeline import cost
 from seamarkd.config.directories import standalone_directory
@@ -47,7 +48,7 @@ def test_an_unknown_job_gets_the_names_of_the_newest_jobs_first(tmp_path, monkey
         database.parent.mkdir()
         database.touch()
         os.utime(database, (written_at, written_at))
-    assert CliRunner().invoke(why, ["train"]).output.endswith(": a, c, b\n")
+    assert CliRunner().invoke(cli, ["why", "train"]).output.endswith(": a, c, b\n")
 
 
 def decision(number: int, shard: int = 1) -> ShardDecision:
